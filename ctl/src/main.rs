@@ -23,6 +23,7 @@ mod name;
 mod output;
 mod setup;
 mod support;
+mod terminal;
 mod text;
 mod units;
 mod view;

@@ -1,6 +1,7 @@
 //! Checks of single fields, and helpers for their error messages. Imports no other rules.
 
 use std::collections::BTreeSet;
+use std::fmt::Display;
 use std::ops::RangeInclusive;
 
 use drover_proto::text::Text;
@@ -16,7 +17,10 @@ pub(crate) fn invalid(field: &str, message: String) -> ApiError {
     ApiError::new(Code::InvalidArgument, message).field(field)
 }
 
-pub(crate) fn check_range(field: &str, value: u64, range: RangeInclusive<u64>) -> Result<(), ApiError> {
+pub(crate) fn check_range<T>(field: &str, value: T, range: RangeInclusive<T>) -> Result<(), ApiError>
+where
+    T: Copy + PartialOrd + Display,
+{
     if range.contains(&value) {
         return Ok(());
     }
@@ -25,6 +29,14 @@ pub(crate) fn check_range(field: &str, value: u64, range: RangeInclusive<u64>) -
         field,
         format!("{field} must be between {min} and {max}, got {value}"),
     ))
+}
+
+pub(crate) fn check_max<T: Copy + Ord + Display>(field: &str, value: T, max: T) -> Result<(), ApiError> {
+    if value <= max {
+        return Ok(());
+    }
+    let message = format!("{field} is {value}, at most {max} is allowed");
+    Err(invalid(field, message))
 }
 
 /// `value` in quotes, shortened for a message.
@@ -51,6 +63,11 @@ pub(crate) fn listed_texts(items: &[Text]) -> Text {
         0 => shown,
         more => shown.and(format!(" and {more} more")),
     }
+}
+
+/// `value`, or `default` if it is empty.
+pub(crate) fn non_empty_or<'a>(value: &'a str, default: &'a str) -> &'a str {
+    if value.is_empty() { default } else { value }
 }
 
 /// Truncates a text at a character boundary.
@@ -99,23 +116,21 @@ pub(crate) fn normalize_list<T: Ord + ToString>(
 }
 
 pub(crate) fn check_count(field: &str, count: usize, most: usize) -> Result<(), ApiError> {
+    check_size(field, count, "values", most)
+}
+
+/// Checks the size of a list or text. `unit` names what is counted, such as "bytes".
+pub(crate) fn check_size(field: &str, count: usize, unit: &str, most: usize) -> Result<(), ApiError> {
     if count <= most {
         return Ok(());
     }
-    let message = format!("{field} has {count} values, at most {most} are allowed");
+    let message = format!("{field} has {count} {unit}, at most {most} are allowed");
     Err(invalid(field, message))
 }
 
 /// Checks the length of a free text.
 pub(crate) fn text(field: &str, text: &str) -> Result<(), ApiError> {
-    if text.len() <= TEXT_BYTES_MAX {
-        return Ok(());
-    }
-    let message = format!(
-        "{field} has {} bytes, at most {TEXT_BYTES_MAX} are allowed",
-        text.len()
-    );
-    Err(invalid(field, message))
+    check_size(field, text.len(), "bytes", TEXT_BYTES_MAX)
 }
 
 pub(crate) fn image_name(field: &str, value: &str) -> Result<(), ApiError> {
@@ -147,11 +162,7 @@ pub(crate) fn volume_bytes(field: &str, bytes: u64) -> Result<(), ApiError> {
 }
 
 pub(crate) fn memory_mib(field: &str, memory_mib: u64) -> Result<(), ApiError> {
-    if (MEMORY_MIB_MIN..=MEMORY_MIB_MAX).contains(&memory_mib) {
-        return Ok(());
-    }
-    let message = format!("{field} must be between {MEMORY_MIB_MIN} and {MEMORY_MIB_MAX}, got {memory_mib}");
-    Err(invalid(field, message))
+    check_range(field, memory_mib, MEMORY_MIB_MIN..=MEMORY_MIB_MAX)
 }
 
 pub(crate) fn priority(field: &str, priority: i32) -> Result<(), ApiError> {

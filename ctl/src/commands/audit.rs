@@ -5,7 +5,7 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use clap::Args;
 use drover_proto::rpc;
 use drover_proto::v1::{AuditRecord, ListAuditRequest};
-use drover_views::AuditView;
+use drover_views::{AuditView, prefixed};
 
 use super::Session;
 use crate::failure::Result;
@@ -38,11 +38,7 @@ pub struct AuditArgs {
 /// `ctl audit`
 pub async fn run(session: &Session, args: &AuditArgs) -> Result<()> {
     let asked = ListAuditRequest {
-        caller: args
-            .user
-            .as_ref()
-            .map(|user| format!("user/{user}"))
-            .unwrap_or_default(),
+        caller: prefixed("user/", args.user.as_ref()),
         subject: args.of.clone().unwrap_or_default(),
         ..ListAuditRequest::default()
     };

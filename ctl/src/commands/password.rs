@@ -1,12 +1,13 @@
 //! New passwords: from a file, or typed twice on a terminal that does not show them.
 
 use std::fs::File;
-use std::io::{self, BufRead, BufReader, IsTerminal, Read, Stdin, Write};
+use std::io::{self, BufRead, BufReader, IsTerminal, Read, Write};
 use std::path::Path;
 
-use nix::sys::termios::{LocalFlags, SetArg, Termios, tcgetattr, tcsetattr};
+use nix::sys::termios::{LocalFlags, Termios};
 
 use crate::failure::{CliError, Result};
+use crate::terminal::TerminalMode;
 
 /// Bytes that are read: more than any password has.
 const BYTES_MAX: u64 = 4096;
@@ -32,7 +33,8 @@ pub fn ask(user: &str, hint: &str) -> Result<String> {
         let message = "cannot ask for the password, standard input is not a terminal; use --password-file";
         return Err(CliError::usage(message));
     }
-    let _hidden = HiddenInput::begin()?;
+    let hide = |settings: &mut Termios| settings.local_flags.remove(LocalFlags::ECHO);
+    let _hidden = TerminalMode::enter(hide, "cannot hide the password")?;
     let password = prompt(&format!("New password for {user}{hint}: "))?;
     if !password.is_empty() && prompt("Again: ")? != password {
         return Err(CliError::usage("the two passwords differ"));
@@ -60,31 +62,6 @@ fn first_line(mut from: impl BufRead, name: &str) -> Result<String> {
         .trim_start_matches('\u{feff}')
         .trim_end_matches(['\r', '\n'])
         .to_owned())
-}
-
-/// The terminal shows nothing of what is typed until this is dropped.
-struct HiddenInput {
-    terminal: Stdin,
-    before: Termios,
-}
-
-impl HiddenInput {
-    fn begin() -> Result<Self> {
-        let failed = |error: nix::Error| CliError::io("cannot hide the password", &error.into());
-        let terminal = io::stdin();
-        let before = tcgetattr(&terminal).map_err(failed)?;
-        let mut hidden = before.clone();
-        hidden.local_flags.remove(LocalFlags::ECHO);
-        tcsetattr(&terminal, SetArg::TCSANOW, &hidden).map_err(failed)?;
-        Ok(Self { terminal, before })
-    }
-}
-
-impl Drop for HiddenInput {
-    fn drop(&mut self) {
-        // Nothing can be done about a terminal that went away.
-        let _ = tcsetattr(&self.terminal, SetArg::TCSANOW, &self.before);
-    }
 }
 
 #[cfg(test)]

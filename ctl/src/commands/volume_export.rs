@@ -147,10 +147,6 @@ async fn receive(
             return Ok(response);
         }
         let message = "the data was damaged on its way from the host; try again";
-        return Err(CliError::new(
-            Exit::Failed,
-            Code::DigestMismatch.as_str(),
-            message,
-        ));
+        return Err(CliError::with_code(Exit::Failed, Code::DigestMismatch, message));
     }
 }

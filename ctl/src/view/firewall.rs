@@ -2,7 +2,7 @@
 
 use drover_views::{
     FirewallExplanationView, FirewallPathView, FirewallPolicyView, FirewallRuleView, FirewallStatusView,
-    FirewallVerdictView,
+    FirewallVerdictView, prefixed,
 };
 use serde::Serialize;
 
@@ -79,11 +79,7 @@ fn path_lines(path: &FirewallPathView) -> String {
     let result = if path.allowed { "allowed" } else { "dropped" };
     let [from, to] =
         [&path.from_address, &path.to_address].map(|address| address.as_deref().unwrap_or("unknown address"));
-    let network = path
-        .network
-        .as_ref()
-        .map(|name| format!(" in {name}"))
-        .unwrap_or_default();
+    let network = prefixed(" in ", path.network.as_ref());
     let outbound = verdict_line(path.outbound.as_ref(), "to");
     let inbound = verdict_line(path.inbound.as_ref(), "from");
     format!("{result}: {from} -> {to}{network}\n  outbound: {outbound}\n  inbound:  {inbound}")

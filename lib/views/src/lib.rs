@@ -39,6 +39,7 @@ mod reason;
 pub mod requests;
 mod revocation;
 mod snapshot;
+mod text;
 pub mod units;
 mod upgrade;
 mod vm;
@@ -105,6 +106,7 @@ pub use quota::QuotaView;
 pub use reason::{ReasonView, impairs_guest};
 pub use revocation::RevocationView;
 pub use snapshot::{BytesView, Consistency, FreezePolicy, SnapshotPhase, SnapshotView, SnapshotVolumeView};
+pub use text::prefixed;
 pub use upgrade::{UpgradeOutcome, UpgradeView, VmmView};
 pub use vm::{
     CloudView, DiskView, LeftBehindView, MemoryView, NicView, PlacementView, Priority, RestartPolicy,

@@ -10,6 +10,7 @@ use crate::forecast::ForecastView;
 use crate::moved_disk::MovedDiskView;
 use crate::options::OptionsView;
 use crate::reason::ReasonView;
+use crate::text::prefixed;
 use crate::units::{bytes, micros, millis};
 use crate::wire::some;
 
@@ -395,14 +396,8 @@ impl MigrationView {
                 )
             }
             (MigrationPhase::Aborted, _, reason) => {
-                let during = self
-                    .ended_in
-                    .map(|phase| format!(" during {phase}"))
-                    .unwrap_or_default();
-                let why = reason
-                    .as_ref()
-                    .map(|reason| format!(": {}", reason.line()))
-                    .unwrap_or_default();
+                let during = prefixed(" during ", self.ended_in);
+                let why = prefixed(": ", reason.as_ref().map(ReasonView::line));
                 format!("{id}: {vm} {from} -> {to} was aborted{during}{why}")
             }
             _ => format!("{id}: {vm} {from} -> {to} is {phase}"),

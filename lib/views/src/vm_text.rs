@@ -3,6 +3,8 @@
 use std::iter::once;
 
 use crate::boot::BootMode;
+use crate::reason::ReasonView;
+use crate::text::prefixed;
 use crate::vm::{CloudView, DiskView, LeftBehindView, NicView, SpecView, VmState, VmView};
 use crate::wire::some;
 
@@ -251,11 +253,7 @@ impl VmView {
             }
             _ => String::new(),
         };
-        let reason = self
-            .reason
-            .as_ref()
-            .map(|reason| format!(": {}", reason.line()))
-            .unwrap_or_default();
+        let reason = prefixed(": ", self.reason.as_ref().map(ReasonView::line));
         let restore = match (&self.restoring_backup, &self.operation) {
             (Some(backup), Some(id)) => format!("; operation {id} is restoring it from backup {backup}"),
             _ => String::new(),

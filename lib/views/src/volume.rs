@@ -9,6 +9,7 @@ use utoipa::ToSchema;
 use crate::enums::view_enum;
 use crate::reason::ReasonView;
 use crate::snapshot::BytesView;
+use crate::text::prefixed;
 use crate::units;
 use crate::wire::some;
 
@@ -290,11 +291,7 @@ impl VolumeView {
             let only = if self.read_only { ", read-only" } else { "" };
             return format!("{name} created: {size} on {export}{only}");
         }
-        let of = self
-            .image
-            .as_ref()
-            .map(|image| format!(", from image {image}"))
-            .unwrap_or_default();
+        let of = prefixed(", from image ", self.image.as_ref());
         match (*state, &self.reason) {
             (VolumeState::Ready, _) => format!("{name} created: {size} in pool {pool}{of}"),
             (_, Some(reason)) => format!("import of {name} failed{of}: {}", reason.message),

@@ -3,7 +3,7 @@
 use drover_proto::ApiError;
 use drover_proto::v1::{Role, RoleBinding};
 
-use crate::fields::invalid;
+use crate::fields::{check_size, invalid};
 use crate::limits::ROLES_MAX;
 use crate::requests::labels::check_label;
 
@@ -111,13 +111,7 @@ pub fn without_implied(mut roles: Vec<RoleBinding>) -> Vec<RoleBinding> {
 /// # Errors
 /// `invalid_argument` for `field`.
 pub fn check_roles(field: &str, roles: &[RoleBinding]) -> Result<Vec<RoleBinding>, ApiError> {
-    if roles.len() > ROLES_MAX {
-        let message = format!(
-            "{field} has {} roles, at most {ROLES_MAX} are allowed",
-            roles.len()
-        );
-        return Err(invalid(field, message));
-    }
+    check_size(field, roles.len(), "roles", ROLES_MAX)?;
     for binding in roles {
         match Role::try_from(binding.role) {
             Ok(Role::Admin) if !binding.vms.is_empty() => {

@@ -6,9 +6,9 @@ use drover_proto::v1::{
 };
 use drover_proto::{ApiError, Code};
 
-use super::{Applied, Tx};
+use super::{Applied, Tx, applied};
 use crate::access::{HASH_BYTES, check_roles, id_of, token_without_secrets, user_without_secrets};
-use crate::fields::{self, invalid, quoted};
+use crate::fields::{self, check_max, check_size, invalid, quoted};
 use crate::limits::{
     PASSWORD_HASH_BYTES_MAX, SESSION_MS, SESSIONS_OF_USER_MAX, SSO_SUBJECT_BYTES_MAX, SSO_TOKEN_MS_MAX,
     TOKEN_DESCRIPTION_BYTES_MAX, TOKEN_MS, TOKEN_MS_MAX, TOKENS_OF_USER_MAX, USERS_MAX,
@@ -121,13 +121,12 @@ impl Tx<'_> {
             let message = "the password was changed meanwhile: log in again";
             return Err(ApiError::new(Code::Unauthenticated, message));
         }
-        if asked.description.len() > TOKEN_DESCRIPTION_BYTES_MAX {
-            let message = format!(
-                "token.description has {} bytes, at most {TOKEN_DESCRIPTION_BYTES_MAX} are allowed",
-                asked.description.len()
-            );
-            return Err(invalid("token.description", message));
-        }
+        check_size(
+            "token.description",
+            asked.description.len(),
+            "bytes",
+            TOKEN_DESCRIPTION_BYTES_MAX,
+        )?;
         let default_ms = if asked.session { SESSION_MS } else { TOKEN_MS };
         let mut valid_ms = validity(create.valid_ms, default_ms, TOKEN_MS_MAX)?;
         if !user.sso_subject.is_empty() {
@@ -155,8 +154,7 @@ impl Tx<'_> {
         }
         let response = CommandResponse {
             token: Some(token_without_secrets(&token)),
-            current: true,
-            ..CommandResponse::default()
+            ..applied()
         };
         self.state.tokens.insert(token.id.clone(), token);
         Ok(response)
@@ -238,8 +236,7 @@ impl Tx<'_> {
         };
         Ok(CommandResponse {
             token: Some(token_without_secrets(&token)),
-            current: true,
-            ..CommandResponse::default()
+            ..applied()
         })
     }
 
@@ -274,22 +271,15 @@ impl Tx<'_> {
     fn user_response(&self, name: &str) -> Applied {
         Ok(CommandResponse {
             user: self.state.user(name).map(user_without_secrets),
-            current: true,
-            ..CommandResponse::default()
+            ..applied()
         })
     }
 }
 
 /// A token's lifetime in ms. A request for 0 gets the default.
 pub(super) fn validity(asked_ms: u64, default_ms: u64, max_ms: u64) -> Result<u64, ApiError> {
-    match asked_ms {
-        0 => Ok(default_ms),
-        _ if asked_ms <= max_ms => Ok(asked_ms),
-        _ => {
-            let message = format!("valid_ms is {asked_ms}, at most {max_ms} is allowed");
-            Err(invalid("valid_ms", message))
-        }
-    }
+    check_max("valid_ms", asked_ms, max_ms)?;
+    Ok(if asked_ms == 0 { default_ms } else { asked_ms })
 }
 
 /// A password must have been replaced by its hash before it was written to the log.

@@ -15,7 +15,7 @@ use drover_proto::v1::{
 };
 use drover_proto::{ApiError, Code};
 
-use super::{Applied, Tx};
+use super::{Applied, Tx, applied};
 use crate::fields::{self, invalid, quoted};
 use crate::limits::{CONTROLLERS_AWAITED_MAX, TEXT_BYTES_MAX};
 use crate::state::State;
@@ -119,10 +119,7 @@ impl Tx<'_> {
         if let Some(awaited) = self.state.awaited_controllers.remove(&asked.id) {
             self.controller_event("controller.settled", &awaited.name, asked.message.clone());
         }
-        Ok(CommandResponse {
-            current: true,
-            ..CommandResponse::default()
-        })
+        Ok(applied())
     }
 
     fn controller_event(&mut self, kind: &str, name: &str, message: String) {
@@ -133,7 +130,6 @@ impl Tx<'_> {
 fn awaited_response(awaited: AwaitedController) -> CommandResponse {
     CommandResponse {
         awaited: Some(awaited),
-        current: true,
-        ..CommandResponse::default()
+        ..applied()
     }
 }

@@ -55,8 +55,7 @@ impl Tx<'_> {
             "{cause}: failover waits {} s for lost hosts to return, and longer while no host answers",
             self.state.grace_period_ms().div_ceil(1_000)
         );
-        let subject = format!("cluster/{}", self.state.cluster_id);
-        self.event("cluster.failover_paused", subject, message);
+        self.cluster_event("cluster.failover_paused", message);
         self.explain_waiting_vms();
     }
 
@@ -68,8 +67,7 @@ impl Tx<'_> {
         let none_returned = self.state.mass_loss.is_some_and(|loss| !loss.host_returned);
         self.state.mass_loss = (none_returned && down * 2 > all).then(MassLoss::default);
         let message = format!("the grace period is over: {down} of {all} hosts are down");
-        let subject = format!("cluster/{}", self.state.cluster_id);
-        self.event("cluster.failover_resumed", subject, message);
+        self.cluster_event("cluster.failover_resumed", message);
         self.explain_waiting_vms();
         Ok(applied())
     }

@@ -13,7 +13,7 @@ use drover_proto::{ApiError, Code};
 use super::dropped_pools::dropped_pools;
 use super::grace_period::host_down_message;
 use super::leases::host_lost_message;
-use super::{Applied, Tx, reason};
+use super::{Applied, Tx, applied, reason};
 use crate::fields;
 use crate::hosts::fencing::explain_wait;
 use crate::hosts::identity::{check_host_ids, check_takeover};
@@ -26,10 +26,7 @@ use crate::state::{epoch_of, spec_of};
 impl Tx<'_> {
     pub(super) fn init_cluster(&mut self, init: &InitCluster) -> Applied {
         if self.state.cluster_id == init.cluster_id && !init.cluster_id.is_empty() {
-            return Ok(CommandResponse {
-                current: true,
-                ..CommandResponse::default()
-            });
+            return Ok(applied());
         }
         if !self.state.cluster_id.is_empty() {
             let message = format!(
@@ -42,15 +39,8 @@ impl Tx<'_> {
         fields::name("cluster_id", &init.cluster_id)?;
         self.state.settings = validate::settings(init.settings.as_ref())?;
         self.state.cluster_id.clone_from(&init.cluster_id);
-        self.event(
-            "cluster.formed",
-            format!("cluster/{}", init.cluster_id),
-            "the cluster was formed".to_owned(),
-        );
-        Ok(CommandResponse {
-            current: true,
-            ..CommandResponse::default()
-        })
+        self.cluster_event("cluster.formed", "the cluster was formed".to_owned());
+        Ok(applied())
     }
 
     /// Raises the feature level. The leader proposes this once every controller has reported support.
@@ -63,17 +53,13 @@ impl Tx<'_> {
             if self.state.lineage.formed_ms == 0 && level >= RECOVERY {
                 self.state.lineage.formed_ms = self.now_ms;
             }
-            let subject = format!("cluster/{}", self.state.cluster_id);
             let message = format!("all controllers support feature level {level}, which is now in use");
-            self.event("cluster.feature_level", subject, message);
+            self.cluster_event("cluster.feature_level", message);
             self.assign_uuids();
             self.compare_bmcs();
             self.state.inherit_witnesses(level);
         }
-        Ok(CommandResponse {
-            current: true,
-            ..CommandResponse::default()
-        })
+        Ok(applied())
     }
 
     /// Whether to recheck an agent's ids: another agent's entry may have been committed since the leader's check.

@@ -5,7 +5,7 @@ use drover_proto::v1::{CommandResponse, CreateJoinToken, Host, HostState, JoinTo
 use drover_proto::{ApiError, Code};
 
 use super::access::validity;
-use super::{Applied, Tx};
+use super::{Applied, Tx, applied};
 use crate::access::{join_token_without_secrets, valid_join_token};
 use crate::fields::{self, invalid};
 use crate::levels::HOST_DATA;
@@ -131,7 +131,6 @@ impl Tx<'_> {
 fn join_response(token: &JoinToken) -> CommandResponse {
     CommandResponse {
         join_token: Some(join_token_without_secrets(token)),
-        current: true,
-        ..CommandResponse::default()
+        ..applied()
     }
 }

@@ -1,8 +1,8 @@
 //! Records which machines have lost one of their two network links. `hosts::links` routes data around them.
 
-use drover_proto::v1::{CommandResponse, LostLink, NoteControllerLink, NoteHostLink};
+use drover_proto::v1::{LostLink, NoteControllerLink, NoteHostLink};
 
-use super::{Applied, Tx};
+use super::{Applied, Tx, applied};
 use crate::fields;
 use crate::state::State;
 
@@ -46,10 +46,7 @@ impl Tx<'_> {
             };
             self.event(kind, format!("controller/{name}"), describe(name, lost));
         }
-        Ok(CommandResponse {
-            current: true,
-            ..CommandResponse::default()
-        })
+        Ok(applied())
     }
 }
 

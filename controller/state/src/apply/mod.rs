@@ -100,7 +100,7 @@ use prost::Message;
 
 use crate::access::Principal;
 use crate::desired::touched::{Topic, touched};
-use crate::fields;
+use crate::fields::{self, check_size};
 use crate::levels::TYPED_REASONS;
 use crate::limits::{EVENTS_MAX, REASON_BYTES_MAX, REQUEST_ID_BYTES_MAX, REQUESTS_MAX};
 use crate::operations::command_conflicts::check_command;
@@ -231,13 +231,7 @@ pub fn into_result(response: CommandResponse) -> Result<CommandResponse, ApiErro
 /// The request id is too long, or was used for another request.
 pub fn known_answer(state: &State, command: &Command) -> Result<Option<CommandResponse>, ApiError> {
     let id = command.request_id.as_str();
-    if id.len() > REQUEST_ID_BYTES_MAX {
-        let message = format!(
-            "request_id has {} bytes, at most {REQUEST_ID_BYTES_MAX} are allowed",
-            id.len()
-        );
-        return Err(ApiError::new(Code::InvalidArgument, message).field("request_id"));
-    }
+    check_size("request_id", id.len(), "bytes", REQUEST_ID_BYTES_MAX)?;
     let own = state.requests.by_id.get(&state.request_key(&command.caller, id));
     // A response stored before the feature level was raised may belong to another user.
     let record = own.or_else(|| state.requests.by_id.get(id));

@@ -8,7 +8,7 @@ use drover_proto::v1::{
 };
 use drover_proto::{ApiError, Code};
 
-use super::{Applied, Tx};
+use super::{Applied, Tx, applied};
 use crate::fields::quoted;
 use crate::limits::NETWORKS_MAX;
 use crate::networks::{self, forwards, gateways, nat_options};
@@ -186,10 +186,7 @@ impl Tx<'_> {
         controllers.sort_unstable();
         controllers.dedup();
         self.state.controllers = controllers;
-        Ok(CommandResponse {
-            current: true,
-            ..CommandResponse::default()
-        })
+        Ok(applied())
     }
 
     pub(super) fn delete_network(&mut self, DeleteNetwork { name }: &DeleteNetwork) -> Applied {
@@ -211,7 +208,6 @@ fn not_found(name: &str) -> ApiError {
 fn answer(network: Network) -> CommandResponse {
     CommandResponse {
         network: Some(network),
-        current: true,
-        ..CommandResponse::default()
+        ..applied()
     }
 }

@@ -1,12 +1,12 @@
 //! Administrative settings: host labels and bandwidth limits, the policy, and the certificate authority.
 
 use drover_proto::v1::{
-    CommandResponse, Policy, PolicyChange, SetAuthorityRequest, SetHostBandwidthRequest,
-    SetHostLabelsRequest, SetPolicyRequest,
+    Policy, PolicyChange, SetAuthorityRequest, SetHostBandwidthRequest, SetHostLabelsRequest,
+    SetPolicyRequest,
 };
 use drover_proto::{ApiError, Code};
 
-use super::{Applied, Tx};
+use super::{Applied, Tx, applied};
 use crate::fields::check_range;
 use crate::limits::BANDWIDTH_MIB_S_MAX;
 use crate::migrations::host_bandwidth::LIMIT_EVENT;
@@ -66,10 +66,7 @@ impl Tx<'_> {
             );
             self.cluster_event("cluster.policy", message);
         }
-        Ok(CommandResponse {
-            current: true,
-            ..CommandResponse::default()
-        })
+        Ok(applied())
     }
 
     pub(super) fn set_authority(&mut self, asked: &SetAuthorityRequest) -> Applied {
@@ -88,13 +85,9 @@ impl Tx<'_> {
                 "{} gave the certificate authority to the controllers: {what}",
                 self.caller
             );
-            let subject = format!("cluster/{}", self.state.cluster_id);
-            self.event("cluster.authority", subject, message);
+            self.cluster_event("cluster.authority", message);
         }
-        Ok(CommandResponse {
-            current: true,
-            ..CommandResponse::default()
-        })
+        Ok(applied())
     }
 }
 

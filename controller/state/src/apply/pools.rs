@@ -4,7 +4,7 @@
 use drover_proto::v1::{AddPoolRequest, CephPool, CommandResponse, RemovePoolRequest, SnapshotPhase};
 use drover_proto::{ApiError, Code};
 
-use super::{Applied, Tx};
+use super::{Applied, Tx, applied};
 use crate::fields::{self, invalid, quoted};
 use crate::hosts::has_pool;
 use crate::limits::CEPH_POOLS_MAX;
@@ -57,8 +57,7 @@ fn differ_only_in_data(one: &CephPool, other: &CephPool) -> bool {
 fn answer(pool: CephPool) -> CommandResponse {
     CommandResponse {
         ceph_pool: Some(pool),
-        current: true,
-        ..CommandResponse::default()
+        ..applied()
     }
 }
 

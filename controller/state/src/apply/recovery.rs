@@ -261,10 +261,7 @@ impl Tx<'_> {
         let backup = State::decode(&backup.concat())
             .map_err(|error| invalid("data", format!("not a valid backup: {error}")))?;
         self.install_backup(backup)?;
-        Ok(CommandResponse {
-            current: true,
-            ..CommandResponse::default()
-        })
+        Ok(applied())
     }
 
     fn install_backup(&mut self, mut backup: State) -> Result<(), ApiError> {
@@ -359,9 +356,8 @@ impl Tx<'_> {
             self.mark_unknown(&name);
         }
         let caller = self.caller;
-        self.event(
+        self.cluster_event(
             "cluster.restored",
-            format!("cluster/{}", self.state.cluster_id),
             format!("{caller} restored the cluster from a backup: waiting for reports of the hosts"),
         );
         Ok(())
@@ -489,10 +485,6 @@ impl Tx<'_> {
                 hosts.join(", ")
             ),
         };
-        self.event(
-            "cluster.recovered",
-            format!("cluster/{}", self.state.cluster_id),
-            message,
-        );
+        self.cluster_event("cluster.recovered", message);
     }
 }

@@ -7,7 +7,7 @@ use drover_proto::v1::{
 };
 use drover_proto::{ApiError, Code, text};
 
-use super::{Applied, Tx, bounded, reason};
+use super::{Applied, Tx, applied, bounded, reason};
 use crate::fields::{self, quoted};
 use crate::hosts::has_pool;
 use crate::levels::DISK_SNAPSHOTS;
@@ -221,10 +221,7 @@ impl Tx<'_> {
     /// Handles a host's report that it has removed a snapshot or a volume's old content.
     fn on_removed(&mut self, removal: Option<&Removal>) -> Applied {
         let removal = removal.cloned().unwrap_or_default();
-        let done = CommandResponse {
-            current: true,
-            ..CommandResponse::default()
-        };
+        let done = applied();
         if removal.snapshot.is_empty() || removal.volume.starts_with("snapshot/") {
             self.state.removals.remove(&(removal.volume, removal.content_id));
             return Ok(done);

@@ -8,7 +8,7 @@ use drover_proto::v1::{
 };
 use drover_proto::{ApiError, Code, text};
 
-use super::{Applied, Tx, bounded, reason};
+use super::{Applied, Tx, applied, bounded, reason};
 use crate::fields::quoted;
 use crate::hosts::has_pool;
 use crate::levels::{FOLLOWING_VOLUMES, LOCAL_POOLS, VOLUME_IDENTITIES};
@@ -310,7 +310,6 @@ pub(super) fn unknown_news(news: VolumeUpdate) -> ApiError {
 pub(super) fn answer(volume: Volume) -> CommandResponse {
     CommandResponse {
         volume: Some(volume),
-        current: true,
-        ..CommandResponse::default()
+        ..applied()
     }
 }

@@ -17,7 +17,9 @@ use drover_proto::v1::{
 
 use crate::migrations::host_bandwidth::with_current_limit;
 use crate::migrations::own_copies::with_own_copies;
-use crate::state::{State, epoch_of, host_of, incoming, is_committed, post_copy_source, spec_of};
+use crate::state::{
+    State, arrival_migration, epoch_of, host_of, incoming, is_committed, post_copy_source, spec_of,
+};
 use crate::storage::snapshots;
 use crate::storage::stored_names::vm_for_agent;
 use crate::vms::checks::is_unresponsive;
@@ -204,13 +206,6 @@ fn source_addr(state: &State, vm: &Vm, host: &str, migration: Option<&Migration>
         Some(second) => Some(second.to_string()),
         None => source.spec.as_ref().map(|spec| spec.agent_addr.clone()),
     }
-}
-
-/// The migration that started the current run, or empty if the VM booted.
-fn arrival_migration(vm: &Vm) -> &str {
-    vm.placement
-        .as_ref()
-        .map_or("", |placement| placement.started_by_migration.as_str())
 }
 
 /// The VM's newest migration, if the current run is its source or its target.

@@ -14,7 +14,7 @@ use drover_proto::text::Text;
 use drover_proto::v1::{Host, Network, NetworkKind, Vm, VmNic, VmSpec};
 use drover_proto::{ApiError, Code, text};
 
-use crate::fields::{invalid, name, normalize_list, quoted};
+use crate::fields::{check_size, invalid, name, normalize_list, quoted};
 use crate::levels::{NETWORK_OPTIONS, NETWORKS};
 use crate::limits::{NICS_MAX, SUBNET_PREFIXES};
 use crate::state::digest::digest;
@@ -332,10 +332,7 @@ pub(crate) fn prefix(network: &Network) -> Option<u32> {
 /// `invalid_argument`, naming the field.
 pub(crate) fn check_nics(spec: &mut VmSpec) -> Result<(), ApiError> {
     let plugged = spec.nics.iter().filter(|nic| !nic.unplugged).count();
-    if plugged > NICS_MAX {
-        let message = format!("spec.nics has {plugged} NICs, at most {NICS_MAX} are allowed");
-        return Err(invalid("spec.nics", message));
-    }
+    check_size("spec.nics", plugged, "NICs", NICS_MAX)?;
     for nic in &mut spec.nics {
         name("spec.nics.network", &nic.network)?;
         if !nic.mac.is_empty() {

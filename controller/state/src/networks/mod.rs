@@ -15,7 +15,7 @@ use std::net::{IpAddr, Ipv4Addr};
 use drover_proto::v1::{ForwardDelay, Host, HostSpec, Network, NetworkKind, VmNic, VmSpec};
 use drover_proto::{ApiError, Code};
 
-use crate::fields::{check_count, invalid, name, quoted};
+use crate::fields::{check_count, check_range, check_size, invalid, name, quoted};
 use crate::hosts::offers;
 use crate::levels::{NAT_DEFAULTS, NETWORK_OPTIONS, NETWORKS};
 use crate::limits::{
@@ -68,14 +68,6 @@ impl State {
     }
 }
 
-fn bounded(field: &str, value: u32, min: u32, max: u32) -> Result<(), ApiError> {
-    if (min..=max).contains(&value) {
-        return Ok(());
-    }
-    let message = format!("{field} must be between {min} and {max}, got {value}");
-    Err(invalid(field, message))
-}
-
 /// Validates a network and fills in its defaults.
 ///
 /// # Errors
@@ -97,11 +89,11 @@ pub(crate) fn check_network(state: &State, asked: Option<&Network>) -> Result<Ne
             }
         }
         Ok(NetworkKind::Vxlan) => {
-            bounded("network.vni", network.vni, 1, VNI_MAX)?;
+            check_range("network.vni", network.vni, 1..=VNI_MAX)?;
             if network.port == 0 {
                 network.port = VXLAN_PORT;
             }
-            bounded("network.port", network.port, 1, u32::from(u16::MAX))?;
+            check_range("network.port", network.port, 1..=u32::from(u16::MAX))?;
         }
         Err(_) => {
             let message = format!(
@@ -118,7 +110,7 @@ pub(crate) fn check_network(state: &State, asked: Option<&Network>) -> Result<Ne
             _ => MTU_ETHERNET,
         };
     }
-    bounded("network.mtu", network.mtu, MTU_MIN, MTU_MAX)?;
+    check_range("network.mtu", network.mtu, MTU_MIN..=MTU_MAX)?;
     check_subnet(&mut network)?;
     let (excluded, dns) = (
         std::mem::take(&mut network.excluded),
@@ -164,7 +156,7 @@ fn check_vlan(network: &Network) -> Result<(), ApiError> {
         return Err(invalid("network.trunk", message));
     }
     name("network.trunk", &network.trunk)?;
-    bounded("network.vlan", network.vlan, 1, VLAN_MAX)
+    check_range("network.vlan", network.vlan, 1..=VLAN_MAX)
 }
 
 /// Changes range, exclusions and name servers; `None` keeps a value. `of` is the prefix of the field names in errors.
@@ -378,13 +370,12 @@ pub(crate) fn tunnel_of(host: &Host) -> Option<IpAddr> {
 /// # Errors
 /// `invalid_argument`, naming the field.
 pub(crate) fn check_host(spec: &mut HostSpec) -> Result<(), ApiError> {
-    if spec.networks.len() > HOST_NETWORKS_MAX {
-        let message = format!(
-            "spec.networks has {} networks, at most {HOST_NETWORKS_MAX} are allowed",
-            spec.networks.len()
-        );
-        return Err(invalid("spec.networks", message));
-    }
+    check_size(
+        "spec.networks",
+        spec.networks.len(),
+        "networks",
+        HOST_NETWORKS_MAX,
+    )?;
     spec.networks
         .iter()
         .try_for_each(|network| name("spec.networks", network))?;

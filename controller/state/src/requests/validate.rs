@@ -1,6 +1,7 @@
 //! Validates the format of requests. Every error names the field, its value and what is allowed.
 
 use std::net::{IpAddr, SocketAddr};
+use std::str::FromStr;
 
 use drover_proto::cpu::CLUSTER_PROFILE;
 use drover_proto::nbd::Export;
@@ -10,7 +11,10 @@ use drover_proto::v1::{
 };
 use drover_proto::{ApiError, Code};
 
-use crate::fields::{self, image_name, invalid, memory_mib, name, priority, quoted, volume_bytes};
+use crate::fields::{
+    self, check_max, check_range, check_size, image_name, invalid, memory_mib, name, non_empty_or, priority,
+    quoted, volume_bytes,
+};
 use crate::levels::CLUSTER_CPUS;
 use crate::limits::{
     BANDWIDTH_MIB_S_MAX, BUILD_CHARS_MAX, CMDLINE_BYTES_MAX, CPU_EXTENSIONS_MAX, DEADLINE_MS_MAX, DISKS_MAX,
@@ -58,15 +62,7 @@ pub(crate) fn vm_spec(level: u32, spec: Option<&VmSpec>) -> Result<VmSpec, ApiEr
         let message = "spec.cmdline contains a NUL character; remove it";
         return Err(invalid("spec.cmdline", message.to_owned()));
     }
-    if spec.cmdline.len() > CMDLINE_BYTES_MAX {
-        return Err(invalid(
-            "spec.cmdline",
-            format!(
-                "spec.cmdline has {} bytes, at most {CMDLINE_BYTES_MAX} are allowed",
-                spec.cmdline.len()
-            ),
-        ));
-    }
+    check_size("spec.cmdline", spec.cmdline.len(), "bytes", CMDLINE_BYTES_MAX)?;
     spec.cpu_profile = cpu_profile(level, "spec.cpu_profile", &spec.cpu_profile)?;
     match RestartPolicy::try_from(spec.restart) {
         Ok(RestartPolicy::Unspecified) => spec.set_restart(RestartPolicy::Never),
@@ -162,13 +158,7 @@ fn check_slots(spec: &VmSpec) -> Result<(), ApiError> {
 /// Checks the format of a spec's disks. References are checked elsewhere.
 pub(crate) fn disks(spec: &VmSpec) -> Result<(), ApiError> {
     const FIELD: &str = "spec.disks";
-    if spec.disks.len() > DISKS_MAX {
-        let message = format!(
-            "{FIELD} has {} disks, at most {DISKS_MAX} are allowed",
-            spec.disks.len()
-        );
-        return Err(invalid(FIELD, message));
-    }
+    check_size(FIELD, spec.disks.len(), "disks", DISKS_MAX)?;
     for (at, disk) in spec.disks.iter().enumerate() {
         name("spec.disks.volume", &disk.volume)?;
         if spec.disks[..at].iter().any(|other| other.volume == disk.volume) {
@@ -195,11 +185,7 @@ pub(crate) fn volume(asked: Option<&Volume>) -> Result<Volume, ApiError> {
     if asked.is_on_export() {
         return volume_on_export(asked);
     }
-    let pool = if asked.pool.is_empty() {
-        POOL_DEFAULT.to_owned()
-    } else {
-        asked.pool
-    };
+    let pool = non_empty_or(&asked.pool, POOL_DEFAULT).to_owned();
     name("volume.pool", &pool)?;
     if !asked.image.is_empty() {
         image_name("volume.image", &asked.image)?;
@@ -259,31 +245,11 @@ pub fn export(field: &str, uri: &str) -> Result<Export, ApiError> {
 pub(crate) fn host_spec(spec: &HostSpec) -> Result<HostSpec, ApiError> {
     let mut spec = spec.clone();
     name("spec.name", &spec.name)?;
-    if spec.agent_addr.parse::<SocketAddr>().is_err() {
-        return Err(invalid(
-            "spec.agent_addr",
-            format!(
-                "spec.agent_addr must be an ip:port, got {}",
-                quoted(&spec.agent_addr)
-            ),
-        ));
+    address::<SocketAddr>("spec.agent_addr", &spec.agent_addr, "an ip:port")?;
+    if !spec.second_ip.is_empty() {
+        address::<IpAddr>("spec.second_ip", &spec.second_ip, "an IP address")?;
     }
-    if !spec.second_ip.is_empty() && spec.second_ip.parse::<IpAddr>().is_err() {
-        let message = format!(
-            "spec.second_ip must be an IP address, got {}",
-            quoted(&spec.second_ip)
-        );
-        return Err(invalid("spec.second_ip", message));
-    }
-    if spec.migration_ip.parse::<IpAddr>().is_err() {
-        return Err(invalid(
-            "spec.migration_ip",
-            format!(
-                "spec.migration_ip must be an IP address, got {}",
-                quoted(&spec.migration_ip)
-            ),
-        ));
-    }
+    address::<IpAddr>("spec.migration_ip", &spec.migration_ip, "an IP address")?;
     let capacity = spec.capacity.unwrap_or_default();
     if capacity.cpus == 0 || capacity.memory_mib == 0 {
         return Err(invalid(
@@ -350,6 +316,11 @@ pub(crate) fn host_spec(spec: &HostSpec) -> Result<HostSpec, ApiError> {
     Ok(spec)
 }
 
+fn address<T: FromStr>(field: &str, text: &str, expected: &str) -> Result<T, ApiError> {
+    text.parse()
+        .map_err(|_| invalid(field, format!("{field} must be {expected}, got {}", quoted(text))))
+}
+
 fn more_local_pools(spec: &HostSpec) -> Result<Vec<String>, ApiError> {
     const FIELD: &str = "spec.more_local_pools";
     let pools = sorted_names(FIELD, &spec.more_local_pools, HOST_POOLS_MAX)?;
@@ -409,13 +380,7 @@ fn host_lists(spec: &HostSpec) -> Result<(), ApiError> {
             ));
         }
     }
-    if spec.pools.len() > HOST_POOLS_MAX {
-        let message = format!(
-            "spec.pools has {} pools, at most {HOST_POOLS_MAX} are allowed",
-            spec.pools.len()
-        );
-        return Err(invalid("spec.pools", message));
-    }
+    check_size("spec.pools", spec.pools.len(), "pools", HOST_POOLS_MAX)?;
     spec.pools.iter().try_for_each(|pool| name("spec.pools", pool))?;
     let too_long = |text: &str| text.len() > TEXT_BYTES_MAX;
     if spec.images.len() > HOST_LIST_MAX
@@ -452,37 +417,23 @@ pub(crate) fn options(
     if options.max_downtime_ms == 0 {
         options.max_downtime_ms = settings.max_downtime_ms;
     }
-    let bounded = [
-        (
-            "options.max_downtime_ms",
-            u64::from(options.max_downtime_ms),
-            u64::from(MAX_DOWNTIME_MS_MAX),
-        ),
-        ("options.deadline_ms", options.deadline_ms, DEADLINE_MS_MAX),
-        (
-            "options.bandwidth_mib_s",
-            options.bandwidth_mib_s,
-            BANDWIDTH_MIB_S_MAX,
-        ),
-        (
-            "options.streams",
-            u64::from(options.streams),
-            u64::from(STREAMS_MAX),
-        ),
-        (
-            "options.max_throttle_percent",
-            u64::from(options.max_throttle_percent),
-            u64::from(THROTTLE_PERCENT_MAX),
-        ),
-    ];
-    for (field, value, max) in bounded {
-        if value > max {
-            return Err(invalid(
-                field,
-                format!("{field} is {value}, at most {max} is allowed"),
-            ));
-        }
-    }
+    check_max(
+        "options.max_downtime_ms",
+        options.max_downtime_ms,
+        MAX_DOWNTIME_MS_MAX,
+    )?;
+    check_max("options.deadline_ms", options.deadline_ms, DEADLINE_MS_MAX)?;
+    check_max(
+        "options.bandwidth_mib_s",
+        options.bandwidth_mib_s,
+        BANDWIDTH_MIB_S_MAX,
+    )?;
+    check_max("options.streams", options.streams, STREAMS_MAX)?;
+    check_max(
+        "options.max_throttle_percent",
+        options.max_throttle_percent,
+        THROTTLE_PERCENT_MAX,
+    )?;
     if Compression::try_from(options.compression).is_err() {
         let message = format!(
             "options.compression is {}, expected 0 (auto), 1 (off), 2 (lz4) or 3 (zstd)",
@@ -546,42 +497,21 @@ pub(crate) fn settings(settings: Option<&Settings>) -> Result<Settings, ApiError
         fence_after_ms: 0,
         migration_policy: None,
     };
-    let bounded = [
-        ("settings.lease_ms", full.lease_ms, 200, HOUR_MS),
-        (
-            "settings.drift_margin_ms",
-            full.drift_margin_ms,
-            full.lease_ms / 1_000 + 1,
-            HOUR_MS,
-        ),
-        ("settings.heartbeat_ms", full.heartbeat_ms, 10, full.lease_ms / 2),
-        (
-            "settings.max_downtime_ms",
-            u64::from(full.max_downtime_ms),
-            1,
-            u64::from(MAX_DOWNTIME_MS_MAX),
-        ),
-        (
-            "settings.prepare_timeout_ms",
-            full.prepare_timeout_ms,
-            100,
-            HOUR_MS,
-        ),
-        ("settings.stall_timeout_ms", full.stall_timeout_ms, 100, HOUR_MS),
-        (
-            "settings.switchover_timeout_ms",
-            full.switchover_timeout_ms,
-            100,
-            HOUR_MS,
-        ),
-    ];
-    for (field, value, min, max) in bounded {
-        if !(min..=max).contains(&value) {
-            return Err(invalid(
-                field,
-                format!("{field} must be between {min} and {max}, got {value}"),
-            ));
-        }
+    check_range("settings.lease_ms", lease_ms, 200..=HOUR_MS)?;
+    let margins = lease_ms / 1_000 + 1..=HOUR_MS;
+    check_range("settings.drift_margin_ms", full.drift_margin_ms, margins)?;
+    check_range("settings.heartbeat_ms", full.heartbeat_ms, 10..=lease_ms / 2)?;
+    check_range(
+        "settings.max_downtime_ms",
+        full.max_downtime_ms,
+        1..=MAX_DOWNTIME_MS_MAX,
+    )?;
+    for (field, timeout_ms) in [
+        ("settings.prepare_timeout_ms", full.prepare_timeout_ms),
+        ("settings.stall_timeout_ms", full.stall_timeout_ms),
+        ("settings.switchover_timeout_ms", full.switchover_timeout_ms),
+    ] {
+        check_range(field, timeout_ms, 100..=HOUR_MS)?;
     }
     Ok(full)
 }

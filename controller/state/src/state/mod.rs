@@ -16,7 +16,8 @@ pub(crate) mod view_cache;
 
 pub use index::Usage;
 pub(crate) use rows::{
-    awaits_removal, blackout_of, cloud_init_bytes, forbids_return, second_host, spec_bytes, spec_of, specs_of,
+    arrival_migration, awaits_removal, blackout_of, cloud_init_bytes, forbids_return, second_host,
+    spec_bytes, spec_of, specs_of,
 };
 pub use rows::{
     content_to_fill, epoch_of, host_of, is_committed, is_ended, is_importing, migration_number, occupies,

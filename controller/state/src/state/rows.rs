@@ -16,6 +16,13 @@ pub fn host_of(vm: &Vm) -> &str {
         .map_or("", |placement| placement.host.as_str())
 }
 
+/// The migration that started the current run, or empty if the VM booted.
+pub(crate) fn arrival_migration(vm: &Vm) -> &str {
+    vm.placement
+        .as_ref()
+        .map_or("", |placement| placement.started_by_migration.as_str())
+}
+
 pub(crate) fn spec_of(vm: &Vm) -> &VmSpec {
     vm.spec
         .as_ref()

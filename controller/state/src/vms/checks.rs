@@ -5,7 +5,7 @@
 use drover_proto::v1::{RestartPolicy, Vm, VmPriority, VmState};
 use drover_proto::{ApiError, Code};
 
-use crate::state::{epoch_of, spec_of};
+use crate::state::{arrival_migration, epoch_of, spec_of};
 
 /// Whether the cluster must keep the VM running.
 pub(crate) fn is_highly_available(vm: &Vm) -> bool {
@@ -24,10 +24,7 @@ pub(crate) fn has_autostart(vm: &Vm) -> bool {
 
 /// Whether the VM's run was placed by a start, and its agent has not reported it running yet.
 pub fn awaits_first_report(vm: &Vm) -> bool {
-    let has_migrated = vm
-        .placement
-        .as_ref()
-        .is_some_and(|run| !run.started_by_migration.is_empty());
+    let has_migrated = !arrival_migration(vm).is_empty();
     vm.state() == VmState::Starting && vm.seen_epoch != epoch_of(vm) && !has_migrated
 }
 

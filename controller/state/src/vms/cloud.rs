@@ -10,7 +10,7 @@ use drover_proto::text::Text;
 use drover_proto::v1::{CloudInit, CloudInitChange, CloudSeed, Snapshot, Vm, VmSpec};
 use drover_proto::{ApiError, Code, text};
 
-use crate::fields::{invalid, quoted};
+use crate::fields::{check_size, invalid, non_empty_or, quoted};
 use crate::levels::{NAT_DEFAULTS, NETWORKS};
 use crate::limits::{
     CLOUD_CLUSTER_BYTES_MAX, HOSTNAME_BYTES_MAX, NAME_BYTES_MAX, NETWORK_CONFIG_BYTES_MAX,
@@ -73,21 +73,10 @@ pub(crate) fn check(spec: &VmSpec) -> Result<(), ApiError> {
 /// Checks the sizes of the user data, SSH keys and network configuration.
 pub(crate) fn check_sizes(cloud: &CloudInit) -> Result<(), ApiError> {
     let keys = cloud.ssh_keys.iter().map(String::len).sum();
-    for (field, bytes, most) in [
-        (USER_DATA, cloud.user_data.len(), USER_DATA_BYTES_MAX),
-        (SSH_KEYS, keys, SSH_KEYS_BYTES_MAX),
-        (
-            NETWORK_CONFIG,
-            cloud.network_config.len(),
-            NETWORK_CONFIG_BYTES_MAX,
-        ),
-    ] {
-        if bytes > most {
-            let message = format!("{field} has {bytes} bytes, at most {most} are allowed");
-            return Err(invalid(field, message));
-        }
-    }
-    Ok(())
+    check_size(USER_DATA, cloud.user_data.len(), "bytes", USER_DATA_BYTES_MAX)?;
+    check_size(SSH_KEYS, keys, "bytes", SSH_KEYS_BYTES_MAX)?;
+    let config = cloud.network_config.len();
+    check_size(NETWORK_CONFIG, config, "bytes", NETWORK_CONFIG_BYTES_MAX)
 }
 
 fn hostname(name: &str) -> Result<(), ApiError> {
@@ -224,11 +213,7 @@ pub(crate) fn build_seed(state: &State, vm: &Vm) -> Option<CloudSeed> {
 fn instance_id(vm: &Vm) -> String {
     let spec = spec_of(vm);
     let created_ms = Some(vm.instance_ms).filter(|ms| *ms > 0).unwrap_or(vm.created_ms);
-    let name = if vm.instance_name.is_empty() {
-        &spec.name
-    } else {
-        &vm.instance_name
-    };
+    let name = non_empty_or(&vm.instance_name, &spec.name);
     match spec.cloud_init_instance {
         0 => format!("{name}-{created_ms}"),
         changes => format!("{name}-{created_ms}-{changes}"),
@@ -237,11 +222,7 @@ fn instance_id(vm: &Vm) -> String {
 
 /// Generates the `meta-data` file: instance id, hostname and SSH keys.
 fn meta_data(cloud: &CloudInit, vm: &str, instance_id: &str) -> String {
-    let hostname = if cloud.hostname.is_empty() {
-        vm
-    } else {
-        &cloud.hostname
-    };
+    let hostname = non_empty_or(&cloud.hostname, vm);
     let mut text = format!(
         "instance-id: {}\nlocal-hostname: {}\n",
         yaml_string(instance_id),

@@ -26,7 +26,7 @@ use drover_proto::v1::{Host, HostSpec, KvmCpu, Obstacle, RunCpu, Vm, VmSpec};
 use crate::levels::{CPU_VENDORS, HOST_ONLY_FLAGS, KVM_CPUS, OPTIONAL_CPU_FEATURES};
 use crate::reasons::unsuitable;
 use crate::scheduling::purpose::Purpose;
-use crate::state::{State, host_of, spec_of};
+use crate::state::{State, arrival_migration, host_of, spec_of};
 use crate::vms::host_only_flags::is_host_only;
 use crate::vms::run_cpu::{self, UnscaledRates};
 
@@ -215,10 +215,7 @@ fn run_cpu_of(state: &State, vm: &Vm) -> Option<RunCpu> {
     let Some(host) = kvm_cpu_of(state.host(host_of(vm))) else {
         return vm.run_cpu.clone();
     };
-    let has_moved = vm
-        .placement
-        .as_ref()
-        .is_some_and(|placed| !placed.started_by_migration.is_empty());
+    let has_moved = !arrival_migration(vm).is_empty();
     let mut run = match &vm.run_cpu {
         Some(recorded) => recorded.clone(),
         None if has_moved || vm.restored != 0 => RunCpu::default(),

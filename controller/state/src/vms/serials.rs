@@ -7,6 +7,7 @@ use std::iter;
 
 use drover_proto::v1::{VmDisk, VmSpec};
 
+use crate::fields::non_empty_or;
 use crate::limits::SERIAL_BYTES_MAX;
 
 /// The feature level from which colliding default serial numbers are made unique.
@@ -19,11 +20,7 @@ fn start(name: &str, bytes: usize) -> &str {
 
 /// The serial number that the guest sees.
 pub(crate) fn serial_of(disk: &VmDisk) -> &str {
-    if disk.serial.is_empty() {
-        start(&disk.volume, SERIAL_BYTES_MAX)
-    } else {
-        &disk.serial
-    }
+    non_empty_or(&disk.serial, start(&disk.volume, SERIAL_BYTES_MAX))
 }
 
 /// Makes the serial number of each disk from index `first` on differ from all earlier ones, unless the user chose it.

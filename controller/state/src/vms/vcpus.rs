@@ -10,7 +10,7 @@ use drover_proto::ApiError;
 use drover_proto::v1::{Host, VmSpec};
 use drover_proto::vcpus::VCPUS_MAX_OLDER;
 
-use crate::fields::invalid;
+use crate::fields::{check_range, invalid};
 use crate::levels::LARGE_VMS;
 use crate::limits::{MODEL_GUESTS, VCPUS_MAX};
 use crate::vms::boot::check_support;
@@ -21,13 +21,7 @@ pub(crate) fn check_count(level: u32, field: &str, vcpus: u32) -> Result<(), Api
     } else {
         VCPUS_MAX_OLDER
     };
-    if (1..=most).contains(&vcpus) {
-        return Ok(());
-    }
-    Err(invalid(
-        field,
-        format!("{field} must be between 1 and {most}, got {vcpus}"),
-    ))
+    check_range(field, vcpus, 1..=most)
 }
 
 /// Validates `max_vcpus`. `field` is its name in the request.

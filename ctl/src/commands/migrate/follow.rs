@@ -3,7 +3,7 @@
 use std::time::Instant;
 
 use drover_proto::{Code, rpc, v1};
-use drover_views::{MigrationPhase, MigrationView};
+use drover_views::{MigrationPhase, MigrationView, prefixed};
 use tokio::signal::unix::{SignalKind, signal};
 
 use super::policy::with_advice;
@@ -71,10 +71,7 @@ pub fn aborted(ended: &MigrationView, cancelled: bool) -> CliError {
     } else {
         Exit::Aborted
     };
-    let during = ended
-        .ended_in
-        .map(|phase| format!(" during {phase}"))
-        .unwrap_or_default();
+    let during = prefixed(" during ", ended.ended_in);
     let MigrationView { id, vm, from, .. } = ended;
     let message = format!("{id} was aborted{during}, {vm} stays on {from}{why}");
     CliError::new(exit, code, message)

@@ -15,10 +15,10 @@ use drover_proto::{Code, v1};
 use tokio::sync::mpsc;
 use tonic::Streaming;
 
-use super::terminal::input;
 use crate::client::streams::{Stream, broken};
 use crate::commands::Session;
 use crate::failure::{CliError, Exit, Result};
+use crate::terminal::input;
 use crate::units::parse_duration;
 use crate::wait::{Deadline, Wait, WaitStatus};
 

@@ -23,10 +23,10 @@ use drover_views::{CrashConsoleView, VmState};
 use serde::Serialize;
 use tokio::sync::mpsc;
 
-use super::terminal::{RawMode, input};
 use crate::commands::{Session, not_too_soon};
 use crate::failure::{CliError, Exit, Result};
 use crate::output::{Output, print};
+use crate::terminal::{TerminalMode, input};
 use crate::wait::POLL_INTERVAL;
 
 /// Ctrl-].
@@ -131,7 +131,7 @@ pub async fn attach(source: &impl Source, args: &ConsoleArgs, out: Output) -> Re
     if args.no_follow {
         return dump(source, args, out).await;
     }
-    let raw = RawMode::enter()?;
+    let raw = TerminalMode::raw()?;
     if raw.is_some() {
         out.console_note(&format!("attached to {}, Ctrl-] detaches", args.vm));
     }

@@ -15,7 +15,6 @@ mod screen;
 mod set_nic;
 pub mod snapshot;
 mod spec;
-mod terminal;
 pub mod upgrade;
 
 use std::time::Duration;
@@ -23,7 +22,7 @@ use std::time::Duration;
 use clap::{Args, Subcommand};
 use drover_proto::{Code, rpc, v1};
 use drover_views::requests::{NewDisk, NewNic};
-use drover_views::{GUEST_REPORT_TIMEOUT, GuestView, LeftBehindView, VmState, VmView};
+use drover_views::{GUEST_REPORT_TIMEOUT, GuestView, LeftBehindView, VmState, VmView, prefixed};
 
 use self::devices::{parse_disk, parse_nic};
 use super::{Session, backup, migrate};
@@ -451,9 +450,7 @@ fn restarts(vm: &v1::Vm) -> bool {
 async fn wait_and_report(session: &Session, args: &VmActionArgs, accepted: v1::Vm, goal: Goal) -> Result<()> {
     let accepted = VmView::from(accepted);
     let left = accepted.left_behind.as_ref().and_then(LeftBehindView::line);
-    let left = left
-        .map(|left| format!("\nleft behind: {left}"))
-        .unwrap_or_default();
+    let left = prefixed("\nleft behind: ", left);
     if args.no_wait {
         let sentence = match accepted.deleting {
             true => format!("deleting {}{left}", accepted.name),

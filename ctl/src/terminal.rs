@@ -1,4 +1,4 @@
-//! The terminal in raw mode, for as long as a console is attached.
+//! Terminal modes and input, for consoles and password prompts.
 
 use std::io::{IsTerminal, Read};
 
@@ -12,28 +12,30 @@ const INPUT_BYTES: usize = 4096;
 /// Reads of standard input that may wait to be sent; the reader stops then, and the kernel's buffer fills.
 const INPUT_QUEUE: usize = 16;
 
-/// Raw mode; the terminal is as before when this is dropped.
-pub struct RawMode {
+/// Changed settings of the terminal on standard input. Dropping this restores them.
+pub struct TerminalMode {
     before: Termios,
 }
 
-impl RawMode {
-    /// Switches the terminal on standard input to raw mode; `None` when there is none.
-    pub fn enter() -> Result<Option<Self>> {
-        let stdin = std::io::stdin();
-        if !stdin.is_terminal() {
-            return Ok(None);
-        }
-        let failed = |error: nix::Error| CliError::io("cannot set the terminal to raw mode", &error.into());
-        let before = tcgetattr(&stdin).map_err(failed)?;
-        let mut raw = before.clone();
-        cfmakeraw(&mut raw);
-        tcsetattr(&stdin, SetArg::TCSANOW, &raw).map_err(failed)?;
-        Ok(Some(Self { before }))
+impl TerminalMode {
+    /// Switches to raw mode; `None` when there is no terminal.
+    pub fn raw() -> Result<Option<Self>> {
+        let enter = || Self::enter(cfmakeraw, "cannot set the terminal to raw mode");
+        std::io::stdin().is_terminal().then(enter).transpose()
+    }
+
+    /// Applies `change` to the settings. An error's message begins with `failure`.
+    pub fn enter(change: fn(&mut Termios), failure: &str) -> Result<Self> {
+        let failed = |error: nix::Error| CliError::io(failure, &error.into());
+        let before = tcgetattr(std::io::stdin()).map_err(failed)?;
+        let mut changed = before.clone();
+        change(&mut changed);
+        tcsetattr(std::io::stdin(), SetArg::TCSANOW, &changed).map_err(failed)?;
+        Ok(Self { before })
     }
 }
 
-impl Drop for RawMode {
+impl Drop for TerminalMode {
     fn drop(&mut self) {
         // Nothing can be done about a terminal that went away.
         let _ = tcsetattr(std::io::stdin(), SetArg::TCSANOW, &self.before);
