@@ -71,10 +71,8 @@ pub struct Config {
     /// The `ip:port` at which other machines reach this controller.
     pub advertise: SocketAddr,
     /// The controller's IP address on a second network link, with the same port. Absent if there is only one link.
-    #[serde(default)]
     pub second_ip: Option<IpAddr>,
     /// TCP port of the witness process; 0: none. If absent, 7103, or none if `advertise` is at 127.0.0.1 or `::1`.
-    #[serde(default)]
     pub witness_port: Option<u16>,
     /// The initial members.
     pub members: Vec<MemberConfig>,
@@ -84,13 +82,10 @@ pub struct Config {
     /// The controller's certificate files.
     pub tls: TlsFiles,
     /// Listen address of the API port, for browsers and clients without a certificate. If absent, the port is disabled.
-    #[serde(default)]
     pub api_listen: Option<SocketAddr>,
     /// PEM certificate file for the API port. If absent, a self-signed certificate is used.
-    #[serde(default)]
     pub api_cert: Option<PathBuf>,
     /// PEM private key file for `api_cert`, with mode 0600.
-    #[serde(default)]
     pub api_key: Option<PathBuf>,
     /// Reverse proxies in front of the API port that are trusted to report client addresses.
     #[serde(default)]
@@ -99,16 +94,13 @@ pub struct Config {
     #[serde(default)]
     pub public_origins: Vec<PublicOrigin>,
     /// HSTS `max-age` in seconds, which affects all ports of the host name. If absent, no HSTS header is sent.
-    #[serde(default)]
     pub hsts_max_age_s: Option<u32>,
     /// Single sign-on for the API port. If absent, only passwords and tokens are accepted.
-    #[serde(default)]
     pub oidc: Option<drover_oidc::Config<NewRole>>,
     /// Settings for image downloads. If absent, downloads are disabled.
     #[serde(default)]
     pub media: MediaConfig,
     /// Settings of a new cluster; missing ones have defaults.
-    #[serde(default)]
     pub settings: Option<SettingsConfig>,
     /// Raft's timing; missing values have defaults.
     #[serde(default)]

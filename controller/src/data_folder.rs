@@ -27,7 +27,6 @@ struct Record {
     #[serde(default)]
     installation: String,
     /// The Raft member id assigned on admission, if any. It overrides `id`.
-    #[serde(default)]
     number: Option<u64>,
     /// Whether the member has had log entries.
     #[serde(default)]

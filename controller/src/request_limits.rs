@@ -5,7 +5,7 @@
 //! of all others and replicate the log.
 
 use std::collections::HashMap;
-use std::sync::{Arc, Mutex, MutexGuard};
+use std::sync::Arc;
 use std::time::Duration;
 
 use axum::body::{Body, Bytes};
@@ -15,6 +15,7 @@ use axum::middleware::Next;
 use axum::response::{IntoResponse, Response};
 use drover_pki::{IdentityKind, VerifiedPeer, VerifiedPeers, peer_identity, transfer_time};
 use drover_proto::{ApiError, Code};
+use parking_lot::Mutex;
 use tokio::time::{Instant, timeout_at};
 use tokio_stream::StreamExt;
 use tonic::Status;
@@ -44,12 +45,6 @@ struct CallerUsage {
     bytes: usize,
 }
 
-impl PendingMessages {
-    fn amounts(&self) -> MutexGuard<'_, HashMap<String, CallerUsage>> {
-        self.0.lock().expect("no holder of this lock panics")
-    }
-}
-
 /// Accounts for one request in its caller's limits, from the first byte until the response.
 struct PendingMessage<'a> {
     all: &'a PendingMessages,
@@ -61,7 +56,7 @@ struct PendingMessage<'a> {
 
 impl<'a> PendingMessage<'a> {
     fn begin(all: &'a PendingMessages, caller: String) -> Result<Self, Status> {
-        let mut amounts = all.amounts();
+        let mut amounts = all.0.lock();
         let amount = amounts.entry(caller.clone()).or_default();
         if amount.messages >= MESSAGES_MAX {
             let message =
@@ -78,7 +73,7 @@ impl<'a> PendingMessage<'a> {
     }
 
     fn add(&mut self, bytes: usize) -> Result<(), Status> {
-        let mut amounts = self.all.amounts();
+        let mut amounts = self.all.0.lock();
         let amount = amounts.entry(self.caller.clone()).or_default();
         if amount.bytes + bytes > BYTES_MAX {
             let message = format!(
@@ -95,7 +90,7 @@ impl<'a> PendingMessage<'a> {
     /// Marks the request as fully received. Its bytes count against the limit until the response.
     fn complete(&mut self) {
         self.is_complete = true;
-        if let Some(amount) = self.all.amounts().get_mut(&self.caller) {
+        if let Some(amount) = self.all.0.lock().get_mut(&self.caller) {
             amount.messages -= 1;
         }
     }
@@ -103,7 +98,7 @@ impl<'a> PendingMessage<'a> {
 
 impl Drop for PendingMessage<'_> {
     fn drop(&mut self) {
-        let mut amounts = self.all.amounts();
+        let mut amounts = self.all.0.lock();
         if let Some(amount) = amounts.get_mut(&self.caller) {
             amount.messages -= usize::from(!self.is_complete);
             amount.bytes -= self.bytes;

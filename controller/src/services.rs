@@ -1,7 +1,7 @@
 //! A controller without its ports and its disk: the log, the background tasks and the gRPC services.
 //! [`crate::server`] gives it RocksDB and TCP; the simulator substitutes a simulated disk and network.
 
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use axum::extract::{Request, State};
@@ -14,6 +14,7 @@ use drover_proto::v1::witness_server::WitnessServer;
 use drover_storage::{LogStore, StorageError};
 use drover_witness::WitnessService;
 use futures_util::future::{BoxFuture, FutureExt, join};
+use parking_lot::Mutex;
 use tokio::task::JoinSet;
 use tonic::service::Routes;
 
@@ -210,7 +211,7 @@ impl Services {
                 Ok(())
             }
             number = self.consensus.admitted() => {
-                self.folder.lock().unwrap_or_else(PoisonError::into_inner).admit(number)
+                self.folder.lock().admit(number)
             }
         }
     }
@@ -245,10 +246,7 @@ async fn note_memory(consensus: Consensus, folder: Arc<Mutex<DataFolder>>) {
     if !consensus.has_entries().await {
         return;
     }
-    let noted = folder
-        .lock()
-        .unwrap_or_else(PoisonError::into_inner)
-        .note_memory(true);
+    let noted = folder.lock().note_memory(true);
     if let Err(error) = noted {
         tracing::error!("{error:#}");
     }

@@ -11,10 +11,10 @@
 use std::collections::BTreeMap;
 use std::fs::File;
 use std::io::{self, Read};
-use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use drover_proto::v1::StateDigest;
 use drover_proto::{ApiError, Code};
+use parking_lot::Mutex;
 
 use super::fatal_error::FatalError;
 
@@ -48,10 +48,6 @@ impl Digests {
         }
     }
 
-    fn known(&self) -> MutexGuard<'_, Known> {
-        self.known.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Stores the digest of this member's encoded state after the entry `index`, and the number of voters.
     pub(crate) fn note(&self, index: u64, state: &[u8], members: usize) {
         let mine = StateDigest {
@@ -59,7 +55,7 @@ impl Digests {
             digest: short(&blake3::hash(state)),
             program: self.program,
         };
-        let mut known = self.known();
+        let mut known = self.known.lock();
         // Digests are computed concurrently and may finish out of order.
         if known.mine.is_none_or(|newest| newest.index <= index) {
             (known.mine, known.members) = (Some(mine), members);
@@ -68,13 +64,13 @@ impl Digests {
 
     /// This member's newest digest.
     pub(crate) fn mine(&self) -> Option<StateDigest> {
-        self.known().mine
+        self.known.lock().mine
     }
 
     /// Stores the digest that a peer has reported to the leader.
     pub(crate) fn note_peer(&self, peer: u64, digest: Option<StateDigest>) {
         if let Some(digest) = digest {
-            self.known().peers.insert(peer, digest);
+            self.known.lock().peers.insert(peer, digest);
         }
     }
 
@@ -82,7 +78,7 @@ impl Digests {
     /// this member if its digest differs from the majority's.
     pub(crate) fn agreed(&self) -> Option<StateDigest> {
         let agreed = {
-            let known = self.known();
+            let known = self.known.lock();
             majority(known.mine?, &known.peers, known.members)?
         };
         self.check(Some(agreed));

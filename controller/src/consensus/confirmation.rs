@@ -9,10 +9,11 @@
 //! does so only if the other members form a quorum with much faster disks; otherwise an election just interrupts leases.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use openraft::RaftNetworkFactory;
+use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio::time::interval;
@@ -45,23 +46,19 @@ impl Rounds {
 
     /// Pauses or resumes leadership confirmation calls and openraft's heartbeats.
     pub(crate) fn pause(&self, raft: &Raft, is_paused: bool) {
-        let mut paused = self.paused();
+        let mut paused = self.paused.lock();
         *paused = is_paused;
         raft.runtime_config().heartbeat(!is_paused);
     }
 
     pub(crate) fn is_paused(&self) -> bool {
-        *self.paused()
+        *self.paused.lock()
     }
 
     /// Enables or disables openraft's heartbeats. They stay disabled while paused.
     fn set_heartbeats(&self, raft: &Raft, are_wanted: bool) {
-        let paused = self.paused();
+        let paused = self.paused.lock();
         raft.runtime_config().heartbeat(are_wanted && !*paused);
-    }
-
-    fn paused(&self) -> MutexGuard<'_, bool> {
-        self.paused.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     fn want(&self) -> u64 {

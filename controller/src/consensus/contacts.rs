@@ -1,10 +1,10 @@
 //! Tracks the status that each peer last reported to the leader.
 
 use std::collections::BTreeMap;
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use drover_proto::v1::AppendEntriesResponse;
+use parking_lot::Mutex;
 
 use super::levels::Levels;
 use super::link_reports::LinkReports;
@@ -29,7 +29,7 @@ struct Contact {
 impl PeerContacts {
     /// Records that `peer` has just responded.
     pub(crate) fn answered(&self, peer: u64) {
-        self.peers().entry(peer).or_default().answered = Some(Instant::now());
+        self.peers.lock().entry(peer).or_default().answered = Some(Instant::now());
     }
 
     /// Records the certificate, feature level, disk state and timestamp that `peer` reports.
@@ -38,7 +38,7 @@ impl PeerContacts {
             .note_certificate(peer, answer.certificate.clone().unwrap_or_default());
         self.levels
             .note(peer, answer.feature_level, answer.certificate_until_s);
-        let mut peers = self.peers();
+        let mut peers = self.peers.lock();
         let contact = peers.entry(peer).or_default();
         (contact.disk_hangs, contact.stamp) = (answer.disk_hangs, answer.stamp);
     }
@@ -59,10 +59,6 @@ impl PeerContacts {
     }
 
     fn of(&self, peer: u64) -> Contact {
-        self.peers().get(&peer).copied().unwrap_or_default()
-    }
-
-    fn peers(&self) -> MutexGuard<'_, BTreeMap<u64, Contact>> {
-        self.peers.lock().unwrap_or_else(PoisonError::into_inner)
+        self.peers.lock().get(&peer).copied().unwrap_or_default()
     }
 }

@@ -3,10 +3,10 @@
 
 use std::pin::pin;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use drover_storage::{OnDurable, StorageError};
+use parking_lot::Mutex;
 use tokio::sync::{Notify, oneshot, watch};
 use tokio::time::error::Elapsed;
 use tokio::time::timeout;
@@ -66,7 +66,7 @@ struct Pending<'a>(&'a Disk, Instant);
 impl Drop for Pending<'_> {
     fn drop(&mut self) {
         let Self(disk, begun) = *self;
-        let mut writes = disk.writes();
+        let mut writes = disk.writes.lock();
         if let Some(at) = writes.pending.iter().position(|other| *other == begun) {
             writes.pending.remove(at);
         }
@@ -79,10 +79,10 @@ impl Disk {
     pub(crate) async fn durable(&self, write: impl FnOnce(OnDurable)) -> Result<(), StorageError> {
         self.core_waits.send_replace(true);
         let begun = Instant::now();
-        self.writes().core_waits_since = Some(begun);
+        self.writes.lock().core_waits_since = Some(begun);
         let written = self.durable_in_background(write).await;
         {
-            let mut writes = self.writes();
+            let mut writes = self.writes.lock();
             writes.core_waits_since = None;
             writes.core_waited += begun.elapsed();
         }
@@ -96,7 +96,7 @@ impl Disk {
         write: impl FnOnce(OnDurable),
     ) -> Result<(), StorageError> {
         let pending = Pending(self, Instant::now());
-        self.writes().pending.push(pending.1);
+        self.writes.lock().pending.push(pending.1);
         let (done, durable) = oneshot::channel();
         // The receiver is gone only if openraft dropped the call, and then nobody needs the result.
         write(Box::new(move |result| drop(done.send(result))));
@@ -110,7 +110,7 @@ impl Disk {
 
     /// The total time for which openraft's core has waited for writes so far.
     pub(crate) fn core_waited(&self) -> Duration {
-        let writes = self.writes();
+        let writes = self.writes.lock();
         writes.core_waited
             + writes
                 .core_waits_since
@@ -119,7 +119,7 @@ impl Disk {
 
     /// The age of the oldest pending write.
     pub(crate) fn pending_for(&self) -> Option<Duration> {
-        self.writes().pending_for(Instant::now())
+        self.writes.lock().pending_for(Instant::now())
     }
 
     pub(crate) fn hangs(&self) -> bool {
@@ -132,13 +132,9 @@ impl Disk {
         let _ = self.core_waits.subscribe().wait_for(|waits| !waits).await;
     }
 
-    fn writes(&self) -> MutexGuard<'_, Writes> {
-        self.writes.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Whether this disk is much faster than that of a leader whose write has been pending for `stall`.
     pub(crate) fn outpaces(&self, stall: Duration) -> bool {
-        self.writes().outpaces(stall, Instant::now())
+        self.writes.lock().outpaces(stall, Instant::now())
     }
 
     /// Runs `work`, which waits for log writes, with a timeout. A slow disk extends `limit`; a hung disk does not.
@@ -151,7 +147,7 @@ impl Disk {
         if let Ok(done) = timeout(limit, &mut work).await {
             return Ok(done);
         }
-        let took = self.writes().last.map_or(Duration::ZERO, |(_, took)| took);
+        let took = self.writes.lock().last.map_or(Duration::ZERO, |(_, took)| took);
         timeout(took.min(HUNG_AFTER) * WRITES_PER_OPERATION, work).await
     }
 

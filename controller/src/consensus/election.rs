@@ -15,11 +15,12 @@
 
 use std::collections::hash_map::RandomState;
 use std::hash::{BuildHasher, Hasher};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
 use drover_proto::{ApiError, Code};
 use drover_storage::LogStore;
+use parking_lot::Mutex;
 use tokio::sync::Notify;
 use tokio::time::sleep;
 
@@ -74,19 +75,15 @@ impl Election {
         }
     }
 
-    fn state(&self) -> MutexGuard<'_, ElectionState> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Records that this member has accepted a message from a leader.
     pub(crate) fn on_leader_message(&self, now: Instant) {
-        let mut state = self.state();
+        let mut state = self.state.lock();
         (state.leader, state.promised) = (now, None);
     }
 
     /// Starts or cancels this member's resignation as leader.
     pub(crate) fn resign(&self, now: Instant, resigns: bool) {
-        self.state().resigns = resigns;
+        self.state.lock().resigns = resigns;
         if resigns {
             self.open(now, false);
         }
@@ -94,23 +91,23 @@ impl Election {
 
     /// Whether this member is transferring its leadership.
     pub(crate) fn resigns(&self) -> bool {
-        self.state().resigns
+        self.state.lock().resigns
     }
 
     /// Prevents this member from becoming a candidate before `until`, after it has failed as leader.
     pub(crate) fn stand_back(&self, until: Instant) {
-        self.state().stands_from = until;
+        self.state.lock().stands_from = until;
     }
 
     /// The time until this member may become a candidate.
     fn time_to_stand(&self, now: Instant) -> Duration {
-        let standing_back = self.state().stands_from.saturating_duration_since(now);
+        let standing_back = self.state.lock().stands_from.saturating_duration_since(now);
         standing_back.max(self.time_to_election(now))
     }
 
     /// Expires the leader timeout because the leader is resigning. `stands` is true if this member is the successor.
     pub(crate) fn open(&self, now: Instant, stands: bool) {
-        let mut state = self.state();
+        let mut state = self.state.lock();
         (state.leader, state.promised) = (now.checked_sub(self.leader_timeout).unwrap_or(now), None);
         if stands {
             state.stands_from = now;
@@ -125,7 +122,7 @@ impl Election {
 
     /// The time until an election is allowed.
     fn time_to_election(&self, now: Instant) -> Duration {
-        (self.state().leader + self.leader_timeout).saturating_duration_since(now)
+        (self.state.lock().leader + self.leader_timeout).saturating_duration_since(now)
     }
 
     /// Briefly promises this member's vote to `candidate`. Fails if a leader is alive or the vote is already promised.
@@ -133,7 +130,7 @@ impl Election {
         if !self.time_to_election(now).is_zero() {
             return false;
         }
-        let mut state = self.state();
+        let mut state = self.state.lock();
         let is_anothers = |(whose, since): (u64, Instant)| {
             whose != candidate && now.saturating_duration_since(since) < self.leader_timeout
         };
@@ -147,7 +144,7 @@ impl Election {
     /// Abandons the pre-vote of `me` (never a running election) for a better candidate. Otherwise both would refuse each
     /// other again and again while they wait for a dead member.
     pub(crate) fn give_way(&self, me: u64) {
-        let mut state = self.state();
+        let mut state = self.state.lock();
         if state.asks {
             state.promised.take_if(|(whose, _)| *whose == me);
         }
@@ -156,7 +153,10 @@ impl Election {
     /// `candidate` was not elected: release its promise. Otherwise two simultaneous candidates would refuse each other
     /// forever.
     fn withdraw(&self, candidate: u64) {
-        self.state().promised.take_if(|(whose, _)| *whose == candidate);
+        self.state
+            .lock()
+            .promised
+            .take_if(|(whose, _)| *whose == candidate);
     }
 }
 
@@ -237,11 +237,11 @@ pub(crate) async fn run(
                 let others = voters.iter().filter(|peer| peer.id != me);
                 let suffices =
                     |agree: &[u64]| is_quorum(stored.membership(), |id| id == me || agree.contains(&id));
-                election.state().asks = true;
+                election.state.lock().asks = true;
                 let answer = peer_calls
                     .pre_vote(me, term, last, others, suffices, PRE_VOTE_TIMEOUT)
                     .await;
-                election.state().asks = false;
+                election.state.lock().asks = false;
                 match answer {
                     PreVoteOutcome::Removed => return fatal_error.raise(removed_from_cluster()),
                     PreVoteOutcome::Wins(agree) => election.promise(me, Instant::now()).then_some(agree),
@@ -321,7 +321,7 @@ mod tests {
         assert!(election.promise(1, now));
         election.give_way(1);
         assert!(!election.promise(2, now));
-        election.state().asks = true;
+        election.state.lock().asks = true;
         election.give_way(1);
         assert!(election.promise(2, now));
         election.give_way(1);

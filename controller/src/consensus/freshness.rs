@@ -7,11 +7,13 @@
 //! A message may be delayed, for example in the socket of a paused process. So the follower measures the age not from
 //! the message's arrival, but from its own timestamp, which the leader echoes.
 
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use drover_proto::v1::StateAge;
 use drover_proto::{ApiError, Code};
+use parking_lot::Mutex;
+
+use super::log_time::millis;
 
 /// A state is outdated after this time or this many election timeouts, whichever is longer: elections must not refuse reads.
 /// The documented limit is 10 s; the margin allows for slow clocks.
@@ -89,7 +91,7 @@ impl Freshness {
         let Some(index) = commit.max(age.map(|age| age.index)) else {
             return;
         };
-        let mut known = self.lock();
+        let mut known = self.known.lock();
         known.leader_index = known.leader_index.max(index);
         known.heard.note(index, applied, now);
         if let Some(at) = age.map_or(Some(now), |age| self.time_of(age, now)) {
@@ -105,21 +107,21 @@ impl Freshness {
 
     /// Records that a quorum has confirmed this member's leadership in a round that started at `asked`.
     pub(crate) fn on_quorum(&self, committed: u64, applied: u64, asked: Instant) {
-        self.lock().current.note(committed, applied, asked);
+        self.known.lock().current.note(committed, applied, asked);
     }
 
     /// The highest index that a leader has reported as committed.
     pub(crate) fn leader_index(&self) -> u64 {
-        self.lock().leader_index
+        self.known.lock().leader_index
     }
 
     /// Arrival time of the latest leader message whose log index this member has applied.
     pub(crate) fn heard_at(&self, applied: u64) -> Option<Instant> {
-        self.lock().heard.after(applied)
+        self.known.lock().heard.after(applied)
     }
 
     fn age(&self, applied: u64, now: Instant) -> Option<Duration> {
-        self.lock().current.after(applied).map(|at| now - at)
+        self.known.lock().current.after(applied).map(|at| now - at)
     }
 
     /// Fails with `no_leader` if the state is stale.
@@ -134,14 +136,6 @@ impl Freshness {
         );
         Err(ApiError::new(Code::NoLeader, message))
     }
-
-    fn lock(&self) -> MutexGuard<'_, Known> {
-        self.known.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-}
-
-fn millis(time: Duration) -> u64 {
-    u64::try_from(time.as_millis()).unwrap_or(u64::MAX)
 }
 
 #[cfg(test)]

@@ -6,13 +6,13 @@
 //! ```
 
 use std::collections::BTreeMap;
-use std::sync::{Mutex, PoisonError};
 
 use drover_proto::v1::CertificateInfo;
 use drover_proto::v1::Command;
 use drover_proto::{ApiError, Code, feature_hold};
 use drover_state::State;
 use drover_state::levels::FEATURE_LEVEL;
+use parking_lot::Mutex;
 use prost::Message;
 
 use super::peer::Peer;
@@ -26,30 +26,30 @@ pub(crate) struct Levels {
 
 impl Levels {
     pub(crate) fn note(&self, peer: u64, level: u32, certificate_until_s: u64) {
-        let mut reported = self.reported.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut reported = self.reported.lock();
         reported.insert(peer, (level, certificate_until_s));
     }
 
     pub(crate) fn note_certificate(&self, peer: u64, certificate: CertificateInfo) {
-        let mut certificates = self.certificates.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut certificates = self.certificates.lock();
         certificates.insert(peer, certificate);
     }
 
     /// The peer's certificate; empty if unknown.
     pub(crate) fn certificate(&self, peer: u64) -> CertificateInfo {
-        let certificates = self.certificates.lock().unwrap_or_else(PoisonError::into_inner);
+        let certificates = self.certificates.lock();
         certificates.get(&peer).cloned().unwrap_or_default()
     }
 
     /// When the peer's certificate expires; 0 if unknown.
     pub(crate) fn certificate_until_s(&self, peer: u64) -> u64 {
-        let reported = self.reported.lock().unwrap_or_else(PoisonError::into_inner);
+        let reported = self.reported.lock();
         reported.get(&peer).map_or(0, |(_, until_s)| *until_s)
     }
 
     /// The level of the member `id`; 0 if unknown.
     fn level_of(&self, id: u64, me: u64) -> u32 {
-        let reported = self.reported.lock().unwrap_or_else(PoisonError::into_inner);
+        let reported = self.reported.lock();
         if id == me {
             own_level()
         } else {

@@ -2,11 +2,11 @@
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use drover_proto::v1::{ControllerLinks, LinkReport};
 use drover_witness::ADDRS_MAX;
+use parking_lot::Mutex;
 
 use super::peer::Peer;
 
@@ -54,7 +54,7 @@ impl LinkReports {
     }
 
     fn insert(&self, addr: &str, at: Option<Instant>, report: LinkReport) {
-        let mut reports = self.lock();
+        let mut reports = self.all.lock();
         if addr.len() <= ADDR_BYTES_MAX && (reports.len() < 2 * CONTROLLERS_MAX || reports.contains_key(addr))
         {
             reports.insert(addr.to_owned(), (at, bounded_report(report)));
@@ -63,18 +63,18 @@ impl LinkReports {
 
     /// Changes this controller's own report; `addr` is its address.
     pub(crate) fn change_own(&self, addr: &str, change: impl FnOnce(&mut LinkReport)) {
-        let mut own = self.own.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut own = self.own.lock();
         change(&mut own);
         self.note(addr, own.clone());
     }
 
     pub(crate) fn own(&self) -> LinkReport {
-        self.own.lock().unwrap_or_else(PoisonError::into_inner).clone()
+        self.own.lock().clone()
     }
 
     /// The latest report of the controller at `addr`. An expired report keeps only the addresses.
     pub(crate) fn of(&self, addr: &str) -> Option<LinkReport> {
-        let (at, mut report) = self.lock().get(addr)?.clone();
+        let (at, mut report) = self.all.lock().get(addr)?.clone();
         if at?.elapsed() > VIEW_VALID_FOR {
             report.controllers.clear();
         }
@@ -83,12 +83,12 @@ impl LinkReports {
 
     /// The reported or stored second address of the controller at `addr`. Empty: it has none.
     pub(crate) fn second_ip_of(&self, addr: &str) -> Option<String> {
-        Some(self.lock().get(addr)?.1.second_ip.clone())
+        Some(self.all.lock().get(addr)?.1.second_ip.clone())
     }
 
     /// The controllers' second addresses, keyed by primary address.
     pub(crate) fn second_ips(&self) -> BTreeMap<String, IpAddr> {
-        let reports = self.lock();
+        let reports = self.all.lock();
         let all = reports.iter();
         all.filter_map(|(addr, (_, report))| Some((addr.clone(), report.second_ip.parse().ok()?)))
             .collect()
@@ -96,14 +96,10 @@ impl LinkReports {
 
     /// Evicts the reports of non-members, but only when over the limit, because the known membership may be outdated.
     pub(crate) fn prefer(&self, members: &[Peer]) {
-        let mut reports = self.lock();
+        let mut reports = self.all.lock();
         if reports.len() > CONTROLLERS_MAX {
             reports.retain(|addr, _| members.iter().any(|member| member.addr == *addr));
         }
-    }
-
-    fn lock(&self) -> MutexGuard<'_, BTreeMap<String, (Option<Instant>, LinkReport)>> {
-        self.all.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 

@@ -33,13 +33,13 @@ pub(crate) type SavedSnapshot = Stored<Option<LogId>>;
 #[derive(Clone)]
 pub(crate) struct Log {
     /// This member's id.
-    me: u64,
-    store: Arc<dyn LogStore>,
-    formation: Formation,
-    snapshot: watch::Receiver<SavedSnapshot>,
-    disk: Arc<Disk>,
-    highest: Arc<HighestVote>,
-    unapplied: Arc<Unapplied>,
+    pub(super) me: u64,
+    pub(super) store: Arc<dyn LogStore>,
+    pub(super) formation: Formation,
+    pub(super) snapshot: watch::Receiver<SavedSnapshot>,
+    pub(super) disk: Arc<Disk>,
+    pub(super) highest: Arc<HighestVote>,
+    pub(super) unapplied: Arc<Unapplied>,
 }
 
 pub(crate) fn any_error(error: impl std::error::Error + 'static) -> AnyError {
@@ -47,26 +47,6 @@ pub(crate) fn any_error(error: impl std::error::Error + 'static) -> AnyError {
 }
 
 impl Log {
-    pub(crate) fn new(
-        me: u64,
-        store: Arc<dyn LogStore>,
-        formation: Formation,
-        snapshot: watch::Receiver<SavedSnapshot>,
-        disk: Arc<Disk>,
-        highest: Arc<HighestVote>,
-        unapplied: Arc<Unapplied>,
-    ) -> Self {
-        Self {
-            me,
-            store,
-            formation,
-            snapshot,
-            disk,
-            highest,
-            unapplied,
-        }
-    }
-
     /// Loads the Raft group id and aligns the log with the snapshot. Must run before openraft starts.
     pub(crate) async fn recover(&mut self) -> Stored<()> {
         let (vote, log) = (

@@ -9,11 +9,11 @@
 //! if a whole majority has restarted is the elapsed time taken from a wall clock, namely the earliest in that majority.
 
 use std::collections::BTreeMap;
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use drover_proto::v1::Clocks;
 use drover_state::State;
+use parking_lot::Mutex;
 
 /// Maximum skew at which two clocks are considered synchronized, in milliseconds.
 pub(crate) const SKEW_MS_MAX: u64 = 2_000;
@@ -96,13 +96,9 @@ impl Known {
 }
 
 impl LogTime {
-    fn known(&self) -> MutexGuard<'_, Known> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// The timestamp for a new command, in milliseconds. Never decreases.
     pub(crate) fn stamp(&self) -> u64 {
-        let mut known = self.known();
+        let mut known = self.0.lock();
         if follows_wall_clock() {
             known.raise(wall());
         }
@@ -111,7 +107,7 @@ impl LogTime {
 
     /// The cluster's time, Unix milliseconds. Until this member has heard from a leader, its wall clock is used.
     pub(crate) fn now_ms(&self, state: &State) -> u64 {
-        let known = self.known();
+        let known = self.0.lock();
         match known.is_current && !follows_wall_clock() {
             true => state.time_at(millis(known.now())),
             false => wall_ms(),
@@ -120,17 +116,17 @@ impl LogTime {
 
     /// Advances the log time to at least the timestamp of an applied entry.
     pub(crate) fn on_entry(&self, stamp_ms: u64) {
-        self.known().raise(Duration::from_millis(stamp_ms));
+        self.0.lock().raise(Duration::from_millis(stamp_ms));
     }
 
     /// Initializes the log time right after a majority has confirmed this member as the new leader.
     pub(crate) fn on_leading(&self, state: &State) {
-        self.known().begin(state, wall());
+        self.0.lock().begin(state, wall());
     }
 
     /// This member's clocks, for a message to a peer.
     pub(crate) fn report(&self) -> Clocks {
-        let known = self.known();
+        let known = self.0.lock();
         Clocks {
             log_ms: if known.is_current { millis(known.now()) } else { 0 },
             wall_ms: wall_ms(),
@@ -140,7 +136,7 @@ impl LogTime {
     /// Advances the log time from a peer's message. Older versions send no clocks.
     pub(crate) fn on_message(&self, clocks: Option<Clocks>) {
         if let Some(clocks) = clocks.filter(|clocks| clocks.log_ms > 0) {
-            let mut known = self.known();
+            let mut known = self.0.lock();
             known.raise(Duration::from_millis(clocks.log_ms));
             known.is_current = true;
         }
@@ -151,14 +147,14 @@ impl LogTime {
         self.on_message(clocks);
         if let Some(clocks) = clocks.filter(|_| sent.elapsed() <= ROUND_TRIP_MAX) {
             let wall = Reading::new(Duration::from_millis(clocks.wall_ms));
-            self.known().walls.insert(peer, wall);
+            self.0.lock().walls.insert(peer, wall);
         }
     }
 
     /// How far each member's wall clock is ahead of the cluster's time, in milliseconds, keyed by member id. Covers this
     /// member (`me`) and the peers that responded recently.
     pub(crate) fn skews_ms(&self, state: &State, me: u64) -> BTreeMap<u64, i64> {
-        let mut walls: BTreeMap<u64, Duration> = self.known().peer_walls().collect();
+        let mut walls: BTreeMap<u64, Duration> = self.0.lock().peer_walls().collect();
         walls.insert(me, wall());
         let signed = |ms: u64| i64::try_from(ms).unwrap_or(i64::MAX);
         let now_ms = signed(self.now_ms(state));
@@ -178,11 +174,12 @@ fn wall() -> Duration {
     SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default()
 }
 
-fn wall_ms() -> u64 {
+/// The wall clock, Unix milliseconds.
+pub(crate) fn wall_ms() -> u64 {
     millis(wall())
 }
 
-fn millis(time: Duration) -> u64 {
+pub(super) fn millis(time: Duration) -> u64 {
     u64::try_from(time.as_millis()).unwrap_or(u64::MAX)
 }
 
@@ -201,8 +198,8 @@ mod tests {
             wall_ms: millis(DAY * peer_wall),
         };
         time.on_message(Some(clocks));
-        time.known().walls.insert(2, Reading::new(DAY * peer_wall));
-        time.known().begin(&State::default(), DAY * 20);
+        time.0.lock().walls.insert(2, Reading::new(DAY * peer_wall));
+        time.0.lock().begin(&State::default(), DAY * 20);
         time.stamp() / millis(DAY)
     }
 

@@ -50,16 +50,16 @@ mod watchdog;
 mod wire;
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, PoisonError, Weak};
+use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
 use drover_pki::{Credentials, Validity};
 use drover_proto::revocation::CONTROLLER;
-use drover_proto::v1::raft_server::RaftServer;
 use drover_proto::{ApiError, Code, v1};
 use drover_state::levels::level_of;
 use drover_state::{State, Topic};
 use drover_storage::LogStore;
+use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
@@ -83,7 +83,6 @@ use self::peer::{leader_of, peers_of};
 use self::proposer::Proposer;
 use self::read_index::{ReadIndex, await_applied};
 use self::resign::Resignation;
-use self::service::ServiceContext;
 use self::state_machine::Shared;
 use self::types::{Metrics, Raft};
 use self::wakeups::Wakeup;
@@ -422,6 +421,25 @@ impl Consensus {
         self.inner.shared.index()
     }
 
+    /// Calls `look` now and after each state change, until it returns a value.
+    pub(crate) async fn wait_for<T>(&self, look: impl Fn(&State) -> Option<T>) -> T {
+        let mut changed = self.changed();
+        loop {
+            changed.borrow_and_update();
+            if let Some(found) = self.read(&look) {
+                return found;
+            }
+            // This cannot fail, because `self` keeps the sender alive.
+            let _ = changed.changed().await;
+        }
+    }
+
+    /// Waits at most `limit` until the state meets `condition`, and returns whether it does.
+    pub(crate) async fn wait_until(&self, limit: Duration, condition: impl Fn(&State) -> bool) -> bool {
+        let met = self.wait_for(move |state| condition(state).then_some(()));
+        timeout(limit, met).await.is_ok()
+    }
+
     /// Subscribes to the next change of any of `topics`. Subscribe before reading the state, so that no change is missed.
     pub(crate) fn next_change(&self, topics: impl IntoIterator<Item = Topic>) -> Wakeup {
         self.inner.shared.wakeups.subscribe(topics)
@@ -539,29 +557,6 @@ impl Consensus {
         replicated.flatten().map_or(0, |id| id.index)
     }
 
-    /// The `Raft` service for other members.
-    pub fn raft_service(&self) -> RaftServer<RaftService> {
-        let names = self
-            .inner
-            .members
-            .iter()
-            .map(|member| member.name.clone())
-            .collect();
-        RaftService::server(ServiceContext {
-            raft: self.inner.raft.clone(),
-            cluster: self.inner.cluster_id.clone(),
-            first: names,
-            members: self.inner.members_now.clone(),
-            fatal_error: self.inner.fatal_error.clone(),
-            election: self.inner.election.clone(),
-            digests: self.inner.shared.digests.clone(),
-            store: self.inner.store.clone(),
-            newcomer: self.inner.newcomer.clone(),
-            formation: self.inner.formation.clone(),
-            credentials: self.inner.credentials.clone(),
-        })
-    }
-
     /// Returns when this member must stop: its disk failed, or the cluster uses features that it does not know. The
     /// process should end; acknowledged entries are safe.
     pub async fn failed(&self) -> ApiError {
@@ -579,7 +574,7 @@ impl Consensus {
 
     /// Leaves the group and closes the store, which can then be opened again.
     pub async fn shutdown(&self) {
-        let mut tasks = std::mem::take(&mut *self.inner.tasks.lock().unwrap_or_else(PoisonError::into_inner));
+        let mut tasks = std::mem::take(&mut *self.inner.tasks.lock());
         let limit = match self.inner.shared.disk.hangs() {
             true => Duration::ZERO,
             false => RELEASE_TIMEOUT,

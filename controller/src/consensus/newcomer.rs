@@ -12,13 +12,14 @@
 //! ```
 
 use std::collections::BTreeSet;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 use drover_proto::v1::{JoinResponse, RaftNode, RecallRequest, RecallResponse};
 use drover_proto::{ApiError, Code};
 use openraft::storage::RaftLogStorage;
+use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio::time::sleep;
 
@@ -92,17 +93,17 @@ impl Newcomer {
 
     /// Records that member `id` has an empty data folder and proposes the group id `proposal`.
     pub(crate) fn add_empty_peer(&self, id: u64, proposal: u64) {
-        let mut empty = self.empty.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut empty = self.empty.lock();
         empty.insert((id, proposal));
     }
 
     fn was_empty(&self, id: u64) -> bool {
-        let empty = self.empty.lock().unwrap_or_else(PoisonError::into_inner);
+        let empty = self.empty.lock();
         empty.iter().any(|(peer, _)| *peer == id)
     }
 
     fn was_proposed(&self, formation: u64) -> bool {
-        let empty = self.empty.lock().unwrap_or_else(PoisonError::into_inner);
+        let empty = self.empty.lock();
         empty.iter().any(|(_, proposal)| *proposal == formation)
     }
 

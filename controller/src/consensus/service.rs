@@ -1,56 +1,43 @@
 //! The `Raft` service for the other members of this cluster.
 
-use std::sync::{Arc, Weak};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use drover_pki::{Credentials, Identity, IdentityKind, peer_identity};
+use drover_pki::{Identity, IdentityKind, peer_identity};
 use drover_proto::v1::raft_server::{Raft as RaftRpc, RaftServer};
 use drover_proto::{ApiError, Code, v1};
-use drover_storage::{LogStore, SNAPSHOT_BYTES_MAX};
+use drover_storage::SNAPSHOT_BYTES_MAX;
 use openraft::error::{InstallSnapshotError, RaftError};
 use openraft::raft::{AppendEntriesResponse, VoteRequest, VoteResponse};
 use tonic::{Request, Response, Status};
 
-use super::compare::Digests;
 use super::disk::waits_for_syncs;
-use super::election::Election;
-use super::fatal_error::FatalError;
-use super::formation::{Formation, target_of};
+use super::formation::target_of;
 use super::log::last_log_id;
-use super::members::Members;
-use super::newcomer::Newcomer;
-use super::types::Raft;
 use super::wire::{self, MESSAGE_BYTES_MAX, NOT_A_MEMBER, WireError};
+use super::{Consensus, Inner};
 
 /// Answers calls of other members.
-pub struct RaftService(ServiceContext);
+pub struct RaftService(Arc<Inner>);
 
-pub(crate) struct ServiceContext {
-    pub(crate) raft: Raft,
-    pub(crate) cluster: String,
-    /// The names of the initial members, which may call before there is a membership.
-    pub(crate) first: Vec<String>,
-    pub(crate) members: Members,
-    pub(crate) fatal_error: FatalError,
-    pub(crate) election: Arc<Election>,
-    pub(crate) digests: Arc<Digests>,
-    pub(crate) store: Weak<dyn LogStore>,
-    pub(crate) newcomer: Arc<Newcomer>,
-    pub(crate) formation: Formation,
-    pub(crate) credentials: Arc<Credentials>,
+impl Consensus {
+    /// The `Raft` service for other members.
+    pub fn raft_service(&self) -> RaftServer<RaftService> {
+        RaftServer::new(RaftService(self.inner.clone()))
+            .max_decoding_message_size(MESSAGE_BYTES_MAX)
+            .max_encoding_message_size(MESSAGE_BYTES_MAX)
+    }
 }
 
 impl RaftService {
-    /// The service, for [`tonic::transport::server::Router::add_service`].
-    pub(crate) fn server(context: ServiceContext) -> RaftServer<Self> {
-        RaftServer::new(Self(context))
-            .max_decoding_message_size(MESSAGE_BYTES_MAX)
-            .max_encoding_message_size(MESSAGE_BYTES_MAX)
+    /// Whether `caller` is an initial member, which may call before there is a membership.
+    fn is_initial(&self, caller: &Identity) -> bool {
+        self.0.members.iter().any(|member| member.name == caller.name)
     }
 
     /// Returns the caller's identity after checking that it is a controller and that the call is for this member.
     fn caller<T>(&self, request: &Request<T>) -> Result<Identity, Status> {
-        let caller = peer_identity(request, &self.0.cluster)?;
+        let caller = peer_identity(request, &self.0.cluster_id)?;
         only_controllers(&caller)?;
         let (target, _) = target_of(request);
         let me = self.0.raft.metrics().borrow().id;
@@ -97,7 +84,7 @@ impl RaftService {
                 let node = membership.get_node(&asked.vote.leader_id.node_id);
                 node.is_some_and(|node| node.name == caller.name)
             }
-            None => self.0.first.contains(&caller.name),
+            None => self.is_initial(&caller),
         };
         if !is_known && asked.last_log_id.map(|last| last.index) <= metrics.last_log_index {
             let why = format!("{caller} is not a member of this cluster's Raft group");
@@ -142,7 +129,7 @@ impl RaftRpc for RaftService {
         self.admit_leader(&request)?;
         let mut request = request.into_inner();
         let agreed = request.digest.take();
-        let shared = &self.0.members.shared;
+        let shared = &self.0.shared;
         let (clocks, lead_check, age) = (request.clocks, request.lead_check, request.state_age);
         let request = wire::append_from_proto(request).map_err(|error| {
             if matches!(error, WireError::Newer(_)) {
@@ -157,7 +144,7 @@ impl RaftRpc for RaftService {
             if !waits_for_syncs() || shared.disk.pending_for().is_none() {
                 self.0.election.on_leader_message(Instant::now());
             }
-            self.0.digests.check(agreed);
+            shared.digests.check(agreed);
             shared.time.on_message(clocks);
             let commit = request.leader_commit.map(|commit| commit.index);
             shared
@@ -181,7 +168,7 @@ impl RaftRpc for RaftService {
             stamp: shared.freshness.stamp(Instant::now()),
             disk_hangs: shared.disk.hangs(),
             cannot_take_over: !stall.is_zero() && !shared.disk.outpaces(stall),
-            digest: self.0.digests.mine(),
+            digest: shared.digests.mine(),
             clocks: Some(shared.time.report()),
             certificate: Some(Arc::unwrap_or_clone(self.0.credentials.certificate())),
             certificate_until_s: self.0.credentials.valid_until().own_s,
@@ -194,7 +181,7 @@ impl RaftRpc for RaftService {
         request: Request<v1::VoteRequest>,
     ) -> Result<Response<v1::VoteResponse>, Status> {
         let request = self.candidate(&request)?;
-        if self.0.members.shared.disk.hangs() {
+        if self.0.shared.disk.hangs() {
             return Err(
                 ApiError::new(Code::NoLeader, "this controller's disk hangs, so it cannot vote").into(),
             );
@@ -254,7 +241,7 @@ impl RaftRpc for RaftService {
             let why = format!("name is {name:?}, but the caller is {caller}");
             return Err(ApiError::new(Code::Denied, why).field("name").into());
         }
-        let admission = self.0.members.check_supported(&name, &installation).await?;
+        let admission = self.0.members_now.check_supported(&name, &installation).await?;
         Ok(Response::new(v1::JoinResponse {
             formation: self.0.formation.id(),
             ..admission
@@ -268,7 +255,7 @@ impl RaftRpc for RaftService {
         self.caller(&request)?;
         self.check_formation(&request)?;
         let v1::ExchangeLinksRequest { addr, links } = request.into_inner();
-        let reports = &self.0.members.contacts.links;
+        let reports = &self.0.contacts.links;
         reports.note(&addr, links.unwrap_or_default());
         Ok(Response::new(reports.own()))
     }
@@ -280,7 +267,7 @@ impl RaftRpc for RaftService {
         let caller = self.caller(&request)?;
         // Recorded before the response, because the caller's folder is empty now. Only initial members count; a joining
         // member can have any id.
-        if self.0.first.contains(&caller.name) {
+        if self.is_initial(&caller) {
             let v1::RecallRequest { id, proposal } = request.into_inner();
             self.0.newcomer.add_empty_peer(id, proposal);
         }
@@ -309,7 +296,7 @@ impl RaftRpc for RaftService {
             );
             return Err(ApiError::new(Code::InvalidArgument, why).field("offset").into());
         }
-        self.0.members.shared.disk.idle().await;
+        self.0.shared.disk.idle().await;
         match self.0.raft.install_snapshot(request).await {
             Ok(answer) => {
                 self.0.election.on_leader_message(Instant::now());

@@ -1,10 +1,11 @@
 //! Starts a member: opens its log, and spawns its tasks.
 
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use drover_proto::{ApiError, Code, v1};
 use openraft::SnapshotPolicy;
+use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 
@@ -78,15 +79,15 @@ impl Opened {
                 shared.clone(),
             )
         };
-        let mut log = Log::new(
-            member.me.id,
-            member.store.clone(),
-            formation.clone(),
-            machine.saved_snapshot(),
-            shared.disk.clone(),
-            shared.vote.clone(),
-            shared.unapplied.clone(),
-        );
+        let mut log = Log {
+            me: member.me.id,
+            store: member.store.clone(),
+            formation: formation.clone(),
+            snapshot: machine.saved_snapshot(),
+            disk: shared.disk.clone(),
+            highest: shared.vote.clone(),
+            unapplied: shared.unapplied.clone(),
+        };
         log.recover()
             .await
             .map_err(|error| broken("cannot open the log", &error))?;

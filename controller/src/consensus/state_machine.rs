@@ -4,7 +4,7 @@
 //! openraft applies the committed entries after it.
 
 use std::io::Cursor;
-use std::sync::{Arc, PoisonError, RwLock};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use drover_failpoints::{pause_point, seeded_bug};
@@ -16,6 +16,7 @@ use openraft::storage::{RaftStateMachine, Snapshot};
 use openraft::{
     AnyError, EntryPayload, OptionalSend, RaftSnapshotBuilder, RaftTypeConfig, StorageError, StorageIOError,
 };
+use parking_lot::RwLock;
 use prost::Message;
 use tokio::sync::{Mutex, watch};
 use tokio::time::sleep;
@@ -112,19 +113,13 @@ impl Shared {
     }
 
     fn applied(&self) -> Arc<Applied> {
-        self.applied
-            .read()
-            .unwrap_or_else(PoisonError::into_inner)
-            .clone()
+        self.applied.read().clone()
     }
 
     fn publish(&self, applied: Applied) {
         let mut version = Arc::new(applied);
         // Swap instead of assigning, so that the old state is freed after the lock is released.
-        std::mem::swap(
-            &mut *self.applied.write().unwrap_or_else(PoisonError::into_inner),
-            &mut version,
-        );
+        std::mem::swap(&mut *self.applied.write(), &mut version);
         self.unapplied.on_applied(self.applied_index());
     }
 
@@ -441,15 +436,15 @@ mod tests {
         let all = LogId::new(openraft::CommittedLeaderId::default(), u64::MAX);
         // A member id that openraft's test suite does not use.
         let me = u64::MAX;
-        Log::new(
+        Log {
             me,
             store,
-            Formation::default(),
-            watch::channel(Ok(Some(all))).1,
-            Arc::default(),
-            Arc::default(),
-            Arc::default(),
-        )
+            formation: Formation::default(),
+            snapshot: watch::channel(Ok(Some(all))).1,
+            disk: Arc::default(),
+            highest: Arc::default(),
+            unapplied: Arc::default(),
+        }
     }
 
     struct InMemory;

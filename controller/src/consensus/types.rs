@@ -1,11 +1,9 @@
-//! openraft's type parameters. They implement `serde` through protobuf: everything that is stored or sent is protobuf
+//! openraft's type parameters. Everything that is stored or sent is protobuf
 //! (see `wire`), so that members can be upgraded one at a time.
 
 use std::io::Cursor;
 
 use drover_proto::v1;
-use prost::Message;
-use serde::{Deserialize, Deserializer, Serialize, Serializer, de};
 
 /// The content of a log entry.
 #[derive(Clone, Debug, PartialEq)]
@@ -16,7 +14,7 @@ pub(crate) struct Proposal(pub(crate) v1::Command);
 pub(crate) struct Answer(pub(crate) Box<v1::CommandResponse>);
 
 /// Name and address of a member; the membership stores its id beside it.
-#[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct Address {
     /// The member's name, as in its certificate.
     pub(crate) name: String,
@@ -40,33 +38,3 @@ pub(crate) type Membership = openraft::Membership<u64, Address>;
 pub(crate) type StoredMembership = openraft::StoredMembership<u64, Address>;
 pub(crate) type SnapshotMeta = openraft::SnapshotMeta<u64, Address>;
 pub(crate) type Metrics = openraft::RaftMetrics<u64, Address>;
-
-impl Serialize for Proposal {
-    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        serializer.serialize_bytes(&self.0.encode_to_vec())
-    }
-}
-
-impl<'de> Deserialize<'de> for Proposal {
-    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        let bytes = Vec::<u8>::deserialize(deserializer)?;
-        v1::Command::decode(bytes.as_slice())
-            .map(Self)
-            .map_err(de::Error::custom)
-    }
-}
-
-impl Serialize for Answer {
-    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        serializer.serialize_bytes(&self.0.encode_to_vec())
-    }
-}
-
-impl<'de> Deserialize<'de> for Answer {
-    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        let bytes = Vec::<u8>::deserialize(deserializer)?;
-        v1::CommandResponse::decode(bytes.as_slice())
-            .map(|response| Self(Box::new(response)))
-            .map_err(de::Error::custom)
-    }
-}

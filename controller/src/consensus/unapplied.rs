@@ -5,10 +5,11 @@
 
 use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
 use drover_state::{GrantScope, State};
 use openraft::EntryPayload;
+use parking_lot::Mutex;
 
 use super::types::{Entry, Proposal};
 
@@ -22,24 +23,20 @@ impl Unapplied {
             EntryPayload::Normal(Proposal(command)) => GrantScope::of(command),
             EntryPayload::Blank | EntryPayload::Membership(_) => GrantScope::default(),
         };
-        self.lock().insert(entry.log_id.index, Arc::new(scope));
+        self.0.lock().insert(entry.log_id.index, Arc::new(scope));
     }
 
     pub(super) fn on_applied(&self, applied: u64) {
-        self.lock().retain(|index, _| *index > applied);
+        self.0.lock().retain(|index, _| *index > applied);
     }
 
     /// Whether the entries `indexes`, which directly follow `state`, may change a grant of `host`.
     pub(super) fn may_affect(&self, indexes: RangeInclusive<u64>, state: &State, host: &str) -> bool {
-        let scopes: Option<Vec<_>> = indexes.map(|index| self.lock().get(&index).cloned()).collect();
+        let scopes: Option<Vec<_>> = indexes.map(|index| self.0.lock().get(&index).cloned()).collect();
         scopes.is_none_or(|scopes| {
             let scopes: Vec<&GrantScope> = scopes.iter().map(Arc::as_ref).collect();
             GrantScope::may_affect(&scopes, state, host)
         })
-    }
-
-    fn lock(&self) -> MutexGuard<'_, BTreeMap<u64, Arc<GrantScope>>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 

@@ -1,10 +1,10 @@
 //! Wakes the tasks that are waiting for a change to a topic of the state.
 
 use std::collections::BTreeMap;
-use std::sync::{Mutex, PoisonError};
 
 use drover_state::Topic;
 use futures_util::future::select_all;
+use parking_lot::Mutex;
 use tokio::sync::futures::Notified;
 use tokio::sync::{Notify, watch};
 
@@ -17,7 +17,7 @@ pub(crate) struct Wakeup(Vec<watch::Receiver<()>>);
 
 impl Wakeups {
     pub(super) fn subscribe(&self, topics: impl IntoIterator<Item = Topic>) -> Wakeup {
-        let mut senders = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut senders = self.0.lock();
         Wakeup(
             topics
                 .into_iter()
@@ -37,7 +37,7 @@ impl Wakeups {
     }
 
     pub(super) fn wake(&self, topics: &[Topic]) {
-        let mut senders = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut senders = self.0.lock();
         for topic in topics {
             match topic {
                 Topic::Everything => senders.clear(),

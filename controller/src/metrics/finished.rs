@@ -2,12 +2,12 @@
 //! one that ends during a change of the leader may be missed.
 
 use std::collections::BTreeSet;
-use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
 use drover_proto::Code;
 use drover_proto::v1::{Migration, MigrationPhase};
 use drover_state::State;
+use parking_lot::Mutex;
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::histogram::Histogram;
@@ -81,12 +81,12 @@ impl MigrationCounters {
 
     /// Resets tracking when this controller becomes the leader, because earlier leaders counted earlier migrations.
     pub fn begin(&self) {
-        *self.last.lock().unwrap_or_else(PoisonError::into_inner) = None;
+        *self.last.lock() = None;
     }
 
     /// Counts the migrations that have ended since the last update.
     pub fn update(&self, state: &State) {
-        let mut last = self.last.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut last = self.last.lock();
         let newest = state.migrations().next_back().map_or(0, number);
         let Some(last) = last.as_mut() else {
             let in_progress = state

@@ -74,7 +74,7 @@ async fn connect(call: Call, first: ConnectPortRequest, handshake: Handshake) ->
     // The send cannot fail, because the new queue is empty.
     let _ = requests.try_send(Ok(first));
     let request = call.with(ReceiverStream::new(queue));
-    let responses = call.api.connect_stream(request).await?.into_inner();
+    let responses = crate::api::connect_port(&call.api, request).await?.into_inner();
     Ok(handshake.accept(call, move |client| async move {
         tokio::select! {
             end = forward_output(responses, &client) => end,

@@ -87,7 +87,7 @@ async fn import_image(
 ) -> Answer<ImageChangeView> {
     let upload = Upload::new(name.clone(), query, file)?;
     let messages = Box::pin(unfold(upload, Upload::step));
-    let imported = message(call.api.import_stream(call.with(messages))).await?;
+    let imported = message(crate::api::import_image(&call.api, call.with(messages))).await?;
     outcome(name, imported)
 }
 

@@ -6,7 +6,6 @@
 use std::collections::{HashMap, HashSet};
 use std::hash::{BuildHasher, RandomState};
 use std::net::IpAddr;
-use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use axum::http::Method;
 use axum::http::header::{AUTHORIZATION, ORIGIN};
@@ -15,6 +14,7 @@ use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
 use drover_proto::{ApiError, Code};
 use drover_state::limits::USERS_MAX;
+use parking_lot::Mutex;
 use tokio::sync::{Mutex as AsyncMutex, MutexGuard as AsyncGuard};
 
 use super::input;
@@ -134,13 +134,9 @@ impl Logins {
             .await
     }
 
-    fn lock(&self) -> MutexGuard<'_, HashMap<String, Login>> {
-        self.by_user.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// The cached session. A wrong password evicts the address, so that guesses cannot bypass the log-in rate limit.
     fn session_of(&self, user: &str, password: &str, from: IpAddr) -> Option<String> {
-        let mut by_user = self.lock();
+        let mut by_user = self.by_user.lock();
         let login = by_user
             .get_mut(user)
             .filter(|login| login.addresses.contains(&from))?;
@@ -153,7 +149,7 @@ impl Logins {
 
     /// Caches a session. All addresses share the newest one, because sessions per user are limited.
     fn remember(&self, user: &str, password: &str, from: IpAddr, token: String) {
-        let mut by_user = self.lock();
+        let mut by_user = self.by_user.lock();
         let earlier = by_user.remove(user);
         let earlier = earlier.filter(|login| {
             login.password == digest(&login.token, password) && login.addresses.len() < ADDRESSES_MAX

@@ -13,12 +13,12 @@
 use std::collections::HashMap;
 use std::hash::Hash;
 use std::net::IpAddr;
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use drover_pki::neighbourhood;
 use drover_proto::{ApiError, Code};
 use drover_state::limits::NAME_BYTES_MAX;
+use parking_lot::Mutex;
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::registry::Registry;
 
@@ -109,17 +109,13 @@ impl Attempts {
         );
     }
 
-    fn lock(&self) -> MutexGuard<'_, Memory> {
-        self.memory.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Begins an attempt, which counts as failed from now on.
     ///
     /// # Errors
     /// `too_many_attempts`, with the time to wait.
     pub(crate) fn begin(&self, user: &str, from: IpAddr, now: Instant) -> Result<(), ApiError> {
         let sources = sources(user, from);
-        let mut memory = self.lock();
+        let mut memory = self.memory.lock();
         let Memory {
             failures: all,
             log_ins,
@@ -158,7 +154,7 @@ impl Attempts {
     pub(crate) fn succeeded(&self, user: &str, from: IpAddr, now: Instant) {
         let sources = sources(user, from);
         let [name, address] = &sources;
-        let mut memory = self.lock();
+        let mut memory = self.memory.lock();
         memory.failures.remove(name);
         if let Some(failures) = memory.failures.get_mut(address) {
             failures.count = failures.count.saturating_sub(1);
@@ -171,7 +167,7 @@ impl Attempts {
     /// Records a failed login attempt and starts the delay at `now`.
     pub(crate) fn failed(&self, user: &str, from: IpAddr, now: Instant) {
         self.failed.inc();
-        let mut memory = self.lock();
+        let mut memory = self.memory.lock();
         for source in sources(user, from) {
             if let Some(failures) = memory.failures.get_mut(&source) {
                 (failures.last, failures.last_failed) = (now, now);
@@ -308,10 +304,10 @@ mod tests {
         for number in 0..ENTRIES_MAX {
             let from = IpAddr::from(u32::try_from(number).unwrap().to_be_bytes());
             attempts.begin(&format!("user{number}"), from, now).unwrap();
-            attempts.lock().log_ins.insert(sources("ada", from), now);
+            attempts.memory.lock().log_ins.insert(sources("ada", from), now);
         }
         attempts.succeeded("ada", address(1), now);
-        let memory = attempts.lock();
+        let memory = attempts.memory.lock();
         assert_eq!(
             (memory.failures.len(), memory.log_ins.len()),
             (ENTRIES_MAX, ENTRIES_MAX)

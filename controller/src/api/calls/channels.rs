@@ -2,7 +2,7 @@
 //! DNS name.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use drover_pki::{Credentials, Link, PING_TIMEOUT, TwoLinks, dial_watched, host_dns};
@@ -10,6 +10,7 @@ use drover_proto::dedicated_connection::{DedicatedConnection, Tasks};
 use drover_proto::v1::agent_client::AgentClient;
 use drover_proto::{ApiError, Code};
 use drover_state::limits::HOSTS_MAX;
+use parking_lot::Mutex;
 use tonic::service::Interceptor;
 use tonic::service::interceptor::InterceptedService;
 use tonic::transport::Endpoint;
@@ -63,7 +64,7 @@ impl Channels {
     /// The connection to the peer with this DNS name at `addr` (ip:port). Connects on first use and reconnects after an
     /// error.
     pub(crate) fn to(&self, dns_name: &str, addr: &str) -> Result<Link, ApiError> {
-        let mut open = self.open.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut open = self.open.lock();
         if let Some((known, channel)) = open.get(dns_name)
             && known == addr
         {

@@ -4,7 +4,7 @@
 
 use std::time::Duration;
 
-use drover_proto::levels::Since;
+use drover_proto::levels::{Leveled, Since, required_by};
 use drover_proto::{ApiError, Code, v1};
 use drover_state::State;
 use drover_state::levels::MIGRATION_POLICIES;
@@ -23,20 +23,26 @@ pub(super) const ANY_LEVEL: Since = Since::new("", 0);
 /// Rejects `field` if it requires a higher feature level than the cluster has.
 pub(super) fn check(consensus: &Consensus, field: Since) -> BoxFuture<'_, Result<(), ApiError>> {
     Box::pin(async move {
-        let mut changed = consensus.changed();
-        let raised =
-            async { while consensus.read(State::feature_level) == 0 && changed.changed().await.is_ok() {} };
+        let is_raised = |state: &State| state.feature_level() > 0;
         if field == ANY_LEVEL {
-            let _ = tokio::time::timeout(ANY_LEVEL_WAIT, raised).await;
+            consensus.wait_until(ANY_LEVEL_WAIT, is_raised).await;
             return Ok(());
         }
-        let _ = tokio::time::timeout(FIRST_LEVEL_WAIT, raised).await;
+        consensus.wait_until(FIRST_LEVEL_WAIT, is_raised).await;
         if consensus.read(|state| state.cluster_id().is_empty()) {
             let message = "this controller has not received the cluster's state yet; try again";
             return Err(ApiError::new(Code::NoLeader, message));
         }
         field.check(consensus.read(State::feature_level))
     })
+}
+
+/// Checks the fields of the message that opens a streaming call.
+pub(crate) async fn check_stream(consensus: &Consensus, first: &impl Leveled) -> Result<(), ApiError> {
+    let Some(field) = required_by(first) else {
+        return Ok(());
+    };
+    check(consensus, field).await
 }
 
 /// Feature level required by policy overrides. Only those that enable a setting count, because older levels default to off.

@@ -15,7 +15,7 @@
 pub(super) mod actions;
 pub(super) mod channels;
 pub(super) mod clients;
-mod levels;
+pub(super) mod levels;
 pub(super) mod on_leader;
 pub(super) mod overload;
 pub(super) mod places;

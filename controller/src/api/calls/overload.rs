@@ -4,12 +4,12 @@
 //! of the rest, and so on, so the busiest callers are rejected first. All tokens of a user count as one caller.
 
 use std::collections::BTreeMap;
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use drover_proto::rpc::{self, Method, Rpc};
 use drover_proto::{ApiError, Code};
 use futures_util::future::BoxFuture;
+use parking_lot::Mutex;
 use tokio::sync::OwnedSemaphorePermit;
 use tokio::time::timeout;
 
@@ -108,12 +108,8 @@ impl Pool {
         Self(Mutex::new(Usage { free, by_caller }))
     }
 
-    fn usage(&self) -> MutexGuard<'_, Usage> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     fn take<'a>(&'a self, caller: &'a str) -> Option<InProgress<'a>> {
-        let mut usage = self.usage();
+        let mut usage = self.0.lock();
         let held = usage.by_caller.get(caller).copied().unwrap_or(0);
         if held >= usage.free {
             return None;
@@ -126,7 +122,7 @@ impl Pool {
 
 impl Drop for InProgress<'_> {
     fn drop(&mut self) {
-        let mut usage = self.pool.usage();
+        let mut usage = self.pool.0.lock();
         usage.free += 1;
         match usage.by_caller.get_mut(self.caller) {
             Some(held) if *held > 1 => *held -= 1,
@@ -159,7 +155,7 @@ mod tests {
         drop(begun.pop());
         assert!(overload.begin(CHANGE, "a").is_ok());
         drop(begun);
-        assert!(overload.changes.usage().by_caller.is_empty());
+        assert!(overload.changes.0.lock().by_caller.is_empty());
     }
 
     #[test]

@@ -1,8 +1,9 @@
 //! Limits on the number of concurrent screen sessions and volume exports per controller.
 
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
 use drover_proto::{ApiError, Code};
+use parking_lot::Mutex;
 
 /// A total limit and a lower per-caller limit, so that one caller cannot take all slots.
 pub(crate) struct Places {
@@ -46,7 +47,7 @@ impl Places {
             of_caller_max,
             ..
         } = *self;
-        let mut taken = self.callers.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut taken = self.callers.lock();
         let message = if taken.iter().filter(|other| **other == caller).count() >= of_caller_max {
             format!(
                 "{caller} has {of_caller_max} {what} open at this controller, which is the most; close one"
@@ -64,7 +65,7 @@ impl Places {
 
 impl Drop for Place {
     fn drop(&mut self) {
-        let mut taken = self.callers.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut taken = self.callers.lock();
         if let Some(at) = taken.iter().position(|caller| *caller == self.caller) {
             taken.swap_remove(at);
         }

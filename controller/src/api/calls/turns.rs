@@ -1,8 +1,9 @@
 //! A queue in which callers take turns, so that one caller's backlog does not delay the others.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, PoisonError, Weak};
+use std::sync::{Arc, Weak};
 
+use parking_lot::Mutex;
 use tokio::sync::{Mutex as AsyncMutex, OwnedSemaphorePermit, Semaphore};
 
 /// One lock per name. A lock exists only while it is in use.
@@ -11,7 +12,7 @@ pub(crate) struct NamedLocks(Mutex<BTreeMap<String, Weak<AsyncMutex<()>>>>);
 
 impl NamedLocks {
     pub(crate) fn of(&self, name: &str) -> Arc<AsyncMutex<()>> {
-        let mut locks = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut locks = self.0.lock();
         locks.retain(|_, lock| lock.strong_count() > 0);
         let lock = locks.get(name).and_then(Weak::upgrade).unwrap_or_default();
         locks.insert(name.to_owned(), Arc::downgrade(&lock));

@@ -4,7 +4,7 @@
 //! same capacity. Waiting starts share a turn if the policy allows all of them, and are otherwise checked one by one.
 
 use std::collections::BTreeSet;
-use std::sync::{Arc, PoisonError};
+use std::sync::Arc;
 
 use drover_proto::ApiError;
 use drover_proto::v1::{
@@ -12,6 +12,7 @@ use drover_proto::v1::{
     StartVmRequest, UpdateVmRequest, VmSpec,
 };
 use drover_state::{State, admission, drain_phase};
+use parking_lot::Mutex;
 use tokio::sync::{OwnedSemaphorePermit, oneshot};
 
 use crate::api::calls::turns::Turns;
@@ -36,14 +37,14 @@ pub(crate) enum Demand {
 pub(crate) struct Admission {
     turns: Turns,
     /// Waiting requests that can be checked together in the next turn.
-    waiting: std::sync::Mutex<Vec<(Demand, oneshot::Sender<Turn>)>>,
+    waiting: Mutex<Vec<(Demand, oneshot::Sender<Turn>)>>,
 }
 
 impl Default for Admission {
     fn default() -> Self {
         Self {
             turns: Turns::new(1),
-            waiting: std::sync::Mutex::default(),
+            waiting: Mutex::default(),
         }
     }
 }
@@ -55,7 +56,7 @@ impl Admission {
         demand: Demand,
         state: impl FnOnce() -> State,
     ) -> Result<Turn, ApiError> {
-        let waiting = || self.waiting.lock().unwrap_or_else(PoisonError::into_inner);
+        let waiting = || self.waiting.lock();
         let (share, shared) = oneshot::channel();
         waiting().push((demand.clone(), share));
         let turn = tokio::select! {

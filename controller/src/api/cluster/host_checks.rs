@@ -8,7 +8,7 @@
 //! ```
 
 use std::net::{IpAddr, SocketAddr};
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::time::Duration;
 
 use drover_proto::boot::Firmware;
 use drover_proto::v1::{
@@ -25,6 +25,7 @@ use crate::api::calls::on_leader::Call;
 use crate::api::calls::shown::{name_of, not_found};
 use crate::api::guests::console::{VmLocation, agent, agent_answer};
 use crate::api::memory::availability;
+use crate::consensus::log_time::wall_ms;
 use crate::machine_ip::machine_ip;
 
 /// How long an agent may take for its checks or for a probe.
@@ -209,7 +210,7 @@ fn sandbox(status: &str) -> HostCheck {
 /// The checks that need the agents.
 async fn inspect(call: &Call, host: &Host, probers: &[Host]) -> Result<Vec<HostCheck>, ApiError> {
     let location = VmLocation::of_host(host);
-    let sent_ms = wall_clock_ms();
+    let sent_ms = wall_ms();
     let answer = ask(
         &location,
         agent(call, &location)?.inspect_host(InspectHostRequest {}),
@@ -226,7 +227,7 @@ async fn inspect(call: &Call, host: &Host, probers: &[Host]) -> Result<Vec<HostC
     answer.checks.truncate(CHECKS_MAX);
     answer
         .checks
-        .extend(clock_offset(answer.now_ms, sent_ms, wall_clock_ms()));
+        .extend(clock_offset(answer.now_ms, sent_ms, wall_ms()));
     let spec = spec_of(host);
     let addr = (spec.migration_ip.parse::<IpAddr>().ok()).zip(u16::try_from(answer.probe_port).ok());
     if let Some(addr) = addr.filter(|(_, port)| *port != 0) {
@@ -285,11 +286,6 @@ async fn ask<T>(
         Ok(Err(status)) if status.code() == tonic::Code::Unimplemented => Ok(None),
         answer => agent_answer(location, answer).map(|answer| Some(answer.into_inner())),
     }
-}
-
-fn wall_clock_ms() -> u64 {
-    let since = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
-    u64::try_from(since.as_millis()).unwrap_or(u64::MAX)
 }
 
 /// Warns about a clock offset. The host read its clock between the leader's times `sent_ms` and `received_ms`.

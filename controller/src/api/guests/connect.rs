@@ -18,13 +18,13 @@ use drover_state::access::Scoped;
 use futures_util::FutureExt;
 use futures_util::stream::unfold;
 use tokio::time::timeout;
-use tokio_stream::wrappers::ReceiverStream;
 use tokio_stream::{Stream, StreamExt};
 use tonic::{Request, Response, Status};
 
 use super::console::{AGENT_TIMEOUT, agent_answer, location_in};
 use super::tcp_route;
 use crate::api::auth::caller::{Caller, Service};
+use crate::api::calls::levels;
 use crate::api::calls::on_leader::is_transport_error;
 use crate::api::{Api, Shared};
 
@@ -36,16 +36,6 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 const PORT_NAME_TIMEOUT: Duration = Duration::from_secs(4);
 
 pub(crate) type ResponseStream = Pin<Box<dyn Stream<Item = Result<ConnectPortResponse, Status>> + Send>>;
-
-impl Api {
-    /// `ConnectPort` for a caller in this process.
-    pub(crate) async fn connect_stream(
-        &self,
-        request: Request<ReceiverStream<Result<ConnectPortRequest, Status>>>,
-    ) -> Result<Response<ResponseStream>, Status> {
-        connect(self, request).await
-    }
-}
 
 pub(crate) async fn connect<S>(api: &Api, request: Request<S>) -> Result<Response<ResponseStream>, Status>
 where
@@ -67,6 +57,7 @@ where
         .await?
         .into_inner();
     api.shared.admit::<rpc::ConnectPort>(&caller, &first)?;
+    levels::check_stream(&api.shared.consensus, &first).await?;
     if first.tcp_port == 0 && !vm.spec.as_ref().is_some_and(|spec| spec.vsock) {
         let message = format!(
             "{} was created without a vsock device, which connections to its ports need",

@@ -62,17 +62,15 @@ pub(crate) async fn read(call: Call, request: ReadConsoleRequest) -> Result<Read
         let mut agent = agent(call, &location)?;
         let answer = async {
             let answer = timeout(wait + AGENT_TIMEOUT, agent.read_console(asked)).await;
-            agent_answer(
-                &location,
-                answer.map(|answer| answer.map(tonic::Response::into_inner)),
-            )
+            agent_answer(&location, answer).map(tonic::Response::into_inner)
         };
+        let has_moved = |state: &State| (locate(state, &request.vm).as_ref() != Ok(&location)).then_some(());
         let fault = tokio::select! {
             answer = answer => match answer {
                 Ok(answer) => return Ok(answer),
                 Err(fault) => fault,
             },
-            () = wait_until_moved(call, &request.vm, &location) => continue,
+            () = call.api.consensus.wait_for(has_moved) => continue,
         };
         call.check_still_leading()?;
         // Retry only if the VM has moved. The loop terminates, because every move needs a log entry.
@@ -84,12 +82,8 @@ pub(crate) async fn read(call: Call, request: ReadConsoleRequest) -> Result<Read
 
 /// The VM's last crash with its console output, which is in the replicated state.
 pub(crate) fn last_crash(state: &State, request: &GetVmCrashRequest) -> Result<GuestCrash, ApiError> {
-    let shown: String = request.vm.chars().take(80).collect();
-    let Some(vm) = state.vm(&request.vm) else {
-        return Err(ApiError::new(Code::VmNotFound, format!("VM {shown:?} not found")).field("vm"));
-    };
-    vm.last_crash.clone().ok_or_else(|| {
-        let message = format!("no panic or hang of {shown} is known");
+    known_vm(state, &request.vm)?.last_crash.clone().ok_or_else(|| {
+        let message = format!("no panic or hang of {} is known", request.vm);
         ApiError::new(Code::VmState, message).field("vm")
     })
 }
@@ -114,10 +108,7 @@ pub(crate) async fn write(
         ..request
     };
     let answer = timeout(AGENT_TIMEOUT, agent.write_console(asked)).await;
-    agent_answer(
-        &location,
-        answer.map(|answer| answer.map(tonic::Response::into_inner)),
-    )
+    agent_answer(&location, answer).map(tonic::Response::into_inner)
 }
 
 pub(crate) fn agent_answer<T>(
@@ -148,12 +139,17 @@ pub(crate) fn agent(call: &Call, location: &VmLocation) -> Result<Agent, ApiErro
 }
 
 pub(crate) fn locate_vm(call: &Call, vm: &str) -> Result<VmLocation, ApiError> {
-    call.api.consensus.read(|state| {
-        let shown: String = vm.chars().take(80).collect();
-        let Some(known) = state.vm(vm) else {
-            return Err(ApiError::new(Code::VmNotFound, format!("VM {shown:?} not found")).field("vm"));
-        };
-        location_in(state, known)
+    call.api.consensus.read(|state| locate(state, vm))
+}
+
+fn locate(state: &State, vm: &str) -> Result<VmLocation, ApiError> {
+    location_in(state, known_vm(state, vm)?)
+}
+
+fn known_vm<'a>(state: &'a State, name: &str) -> Result<&'a Vm, ApiError> {
+    state.vm(name).ok_or_else(|| {
+        let shown: String = name.chars().take(80).collect();
+        ApiError::new(Code::VmNotFound, format!("VM {shown:?} not found")).field("vm")
     })
 }
 
@@ -180,19 +176,4 @@ pub(crate) fn location_in(state: &State, vm: &Vm) -> Result<VmLocation, ApiError
         epoch,
         ..VmLocation::of_host(host)
     })
-}
-
-/// Returns when the VM has moved.
-async fn wait_until_moved(call: &Call, vm: &str, location: &VmLocation) {
-    let mut changed = call.api.consensus.changed();
-    loop {
-        changed.borrow_and_update();
-        if locate_vm(call, vm).as_ref() != Ok(location) {
-            return;
-        }
-        if changed.changed().await.is_err() {
-            // The controller is shutting down; wait for the agent's response or its timeout.
-            std::future::pending::<()>().await;
-        }
-    }
 }

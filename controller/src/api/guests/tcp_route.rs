@@ -3,7 +3,6 @@
 use drover_proto::v1::{ConnectPortRequest, Vm, VmState};
 use drover_proto::{ApiError, Code};
 use drover_state::State;
-use drover_views::requests::check_tcp_supported;
 
 use super::console::VmLocation;
 
@@ -13,7 +12,6 @@ pub(super) fn route(
     vm: &Vm,
     asked: ConnectPortRequest,
 ) -> Result<(VmLocation, ConnectPortRequest), ApiError> {
-    check_tcp_supported(state.feature_level())?;
     let name = &asked.vm;
     if asked.port != 0 || asked.tcp_port > u32::from(u16::MAX) {
         let message = format!(

@@ -1,11 +1,11 @@
 //! Stores the latest firewall report of each running VM.
 
 use std::collections::HashMap;
-use std::sync::{Mutex, PoisonError};
 use std::time::Instant;
 
 use drover_proto::v1::{FirewallReport, RunLoad, Vm};
 use drover_state::epoch_of;
+use parking_lot::Mutex;
 
 use super::load_series::CURRENT_FOR;
 
@@ -19,7 +19,7 @@ pub(crate) struct FirewallReports(Mutex<HashMap<String, (u64, Instant, FirewallR
 
 impl FirewallReports {
     pub(super) fn note(&self, run: &RunLoad, now: Instant) {
-        let mut reports = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut reports = self.0.lock();
         let Some(mut report) = run.firewall.clone() else {
             reports.remove(&run.vm);
             return;
@@ -34,7 +34,7 @@ impl FirewallReports {
 
     /// The report of the VM's current run, if it is recent.
     pub(crate) fn of(&self, vm: &Vm, now: Instant) -> Option<FirewallReport> {
-        let reports = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let reports = self.0.lock();
         let (epoch, at, report) = reports.get(&vm.spec.as_ref()?.name)?;
         (*epoch == epoch_of(vm) && now.duration_since(*at) < CURRENT_FOR).then(|| report.clone())
     }

@@ -2,11 +2,11 @@
 //! so that it can be compared with the receipt.
 
 use std::collections::BTreeMap;
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use drover_proto::v1::{Forecast, MigrateVmRequest};
 use drover_state::limits::VMS_MAX;
+use parking_lot::Mutex;
 
 /// How long a forecast is kept for a following migration.
 const CACHE_TTL: Duration = Duration::from_secs(600);
@@ -26,13 +26,9 @@ struct CachedForecast {
 }
 
 impl Forecasts {
-    fn lock(&self) -> MutexGuard<'_, BTreeMap<(String, String), CachedForecast>> {
-        self.by_vm.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Caches the forecast for the VM's run `epoch`.
     pub(crate) fn insert(&self, asked: MigrateVmRequest, epoch: u64, forecast: Forecast, now: Instant) {
-        let mut by_vm = self.lock();
+        let mut by_vm = self.by_vm.lock();
         by_vm.retain(|_, cached| now.saturating_duration_since(cached.made) < CACHE_TTL);
         if by_vm.len() < VMS_MAX {
             let cached = CachedForecast {
@@ -47,7 +43,7 @@ impl Forecasts {
 
     /// The forecast of the same request for the same run, if it is recent.
     pub(crate) fn find(&self, asked: &MigrateVmRequest, epoch: u64, now: Instant) -> Option<Forecast> {
-        let by_vm = self.lock();
+        let by_vm = self.by_vm.lock();
         let cached = by_vm.get(&(asked.vm.clone(), asked.to.clone()))?;
         let same = !asked.upgrade
             && cached.asked.options.unwrap_or_default() == asked.options.unwrap_or_default()

@@ -5,11 +5,11 @@
 //! counts, and a new term starts with an empty table.
 
 use std::collections::BTreeMap;
-use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use drover_proto::v1::{Reason, Vm, VmState};
 use drover_state::epoch_of;
 use drover_state::limits::VMS_MAX;
+use parking_lot::Mutex;
 
 /// The newest reports by VM.
 #[derive(Debug, Default)]
@@ -31,10 +31,6 @@ struct FreezeReport {
 }
 
 impl Freezes {
-    fn table(&self) -> MutexGuard<'_, FreezeTable> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Records an agent's report of whether the VM is frozen. `seq` is 0 for older agents, whose reports are applied in
     /// the order of arrival.
     pub(crate) fn note(
@@ -45,7 +41,7 @@ impl Freezes {
         frozen: bool,
         reason: Option<Reason>,
     ) {
-        let mut table = self.table();
+        let mut table = self.0.lock();
         if table.term != term {
             table.vms.clear();
             table.term = term;
@@ -68,7 +64,7 @@ impl Freezes {
 
     /// Returns `vm`, marked as paused if it was reported frozen in `term`.
     pub(crate) fn merge(&self, term: Option<u64>, mut vm: Vm) -> Vm {
-        if let Some(freeze) = self.table().freeze_of(term, &vm) {
+        if let Some(freeze) = self.0.lock().freeze_of(term, &vm) {
             vm.set_state(VmState::Paused);
             vm.reason = freeze.reason.as_deref().cloned();
         }
@@ -77,7 +73,7 @@ impl Freezes {
 
     /// The VM's state as [`Self::merge`] would return it.
     pub(crate) fn state_of(&self, term: Option<u64>, vm: &Vm) -> VmState {
-        match self.table().freeze_of(term, vm) {
+        match self.0.lock().freeze_of(term, vm) {
             Some(_) => VmState::Paused,
             None => vm.state(),
         }

@@ -1,10 +1,10 @@
 //! Link status from the latest heartbeat of each host with two addresses.
 
 use std::collections::BTreeMap;
-use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use drover_proto::v1::LinkReport;
 use drover_state::State;
+use parking_lot::Mutex;
 
 use crate::consensus::bounded_report;
 
@@ -16,19 +16,15 @@ impl HostLinks {
     /// Stores the link report from a host's heartbeat. `None` clears it.
     pub(crate) fn note(&self, host: &str, report: Option<LinkReport>) {
         match report {
-            Some(report) => self.lock().insert(host.to_owned(), bounded_report(report)),
-            None => self.lock().remove(host),
+            Some(report) => self.0.lock().insert(host.to_owned(), bounded_report(report)),
+            None => self.0.lock().remove(host),
         };
     }
 
     /// The reports of all hosts. Forgets the hosts that were removed.
     pub(crate) fn all(&self, state: &State) -> BTreeMap<String, LinkReport> {
-        let mut reports = self.lock();
+        let mut reports = self.0.lock();
         reports.retain(|host, _| state.host(host).is_some());
         reports.clone()
-    }
-
-    fn lock(&self) -> MutexGuard<'_, BTreeMap<String, LinkReport>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }

@@ -2,11 +2,11 @@
 //! that no heartbeat waits for a disk.
 
 use std::collections::BTreeMap;
-use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use drover_proto::Code;
 use drover_proto::v1::Reason;
 use drover_state::State;
+use parking_lot::Mutex;
 
 /// Maximum message length, in characters. A placement error can quote the messages of several hosts.
 const MESSAGE_CHARS_MAX: usize = 256;
@@ -29,21 +29,17 @@ impl HostProblems {
                 why.message = why.message.chars().take(MESSAGE_CHARS_MAX).collect();
                 // Drop the details: the state would store them altered, so the task would propose the problem forever.
                 why.details = Vec::new();
-                self.lock().insert(host.to_owned(), why)
+                self.0.lock().insert(host.to_owned(), why)
             }
-            _ => self.lock().remove(host),
+            _ => self.0.lock().remove(host),
         };
     }
 
     /// The problems of all hosts. Forgets the hosts that were removed.
     pub fn all(&self, state: &State) -> BTreeMap<String, Reason> {
-        let mut problems = self.lock();
+        let mut problems = self.0.lock();
         problems.retain(|host, _| state.host(host).is_some());
         problems.clone()
-    }
-
-    fn lock(&self) -> MutexGuard<'_, BTreeMap<String, Reason>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 

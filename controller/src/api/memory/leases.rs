@@ -19,11 +19,11 @@
 //! This module reads no clock; callers pass the time.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use drover_proto::v1::PoolStatus;
 use drover_state::limits::HOSTS_MAX;
+use parking_lot::{Mutex, MutexGuard};
 
 /// Maximum number of pools kept from a host's report. Agents have no more than this.
 const POOLS_MAX: usize = 64;
@@ -101,18 +101,14 @@ impl Leases {
 
     /// Whether many hosts are joining, so that the heartbeats of a recently heard host may wait behind their handshakes.
     pub(crate) fn is_in_join_wave(&self, host: &str, now: Instant) -> bool {
-        let joins_end = self
-            .table
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
-            .joins_end;
+        let joins_end = self.table.lock().joins_end;
         joins_end.is_some_and(|end| now < end) && self.is_responsive(host, JOIN_WAVE_MAX, now)
     }
 
     /// Whether this leader had contact with the host in the last `within`. The state is not enough, because it shows a
     /// failed host as up until its lease expires.
     pub fn is_responsive(&self, host: &str, within: Duration, now: Instant) -> bool {
-        let table = self.table.lock().unwrap_or_else(PoisonError::into_inner);
+        let table = self.table.lock();
         let heard = table.hosts.get(host).and_then(|lease| lease.heard);
         heard.is_some_and(|heard| now.saturating_duration_since(heard) <= within)
     }
@@ -127,7 +123,7 @@ impl Leases {
 
     /// The status of the host's pools; empty if this leader has no heartbeat from the host yet.
     pub fn pools(&self, host: &str) -> Vec<PoolStatus> {
-        let table = self.table.lock().unwrap_or_else(PoisonError::into_inner);
+        let table = self.table.lock();
         table
             .hosts
             .get(host)
@@ -160,7 +156,7 @@ impl Leases {
 
     /// When the next host will have been silent for `timeout`, unless a heartbeat comes first.
     pub(crate) fn next_expiry(&self, timeout: Duration, now: Instant) -> Option<Instant> {
-        let table = self.table.lock().unwrap_or_else(PoisonError::into_inner);
+        let table = self.table.lock();
         let valid = table
             .hosts
             .values()
@@ -288,7 +284,7 @@ impl Leases {
 
     /// Locks the table for a term and clears it if the term is new. The guard is empty for an old term.
     fn lock_for_term(&self, term: u64) -> TermGuard<'_> {
-        let mut table = self.table.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut table = self.table.lock();
         if table.term < term {
             *table = Table {
                 term,

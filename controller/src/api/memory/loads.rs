@@ -3,12 +3,12 @@
 //! Readers lock a table for one object at a time, so that a long list does not hold up heartbeats.
 
 use std::collections::HashMap;
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Instant;
 
 use drover_proto::v1::{Load, LoadReport, Vm};
 use drover_state::balance::CpuUses;
 use drover_state::{State, epoch_of, host_of, occupies, uuid_of};
+use parking_lot::Mutex;
 
 use super::firewall_reports::FirewallReports;
 use super::load_series::LoadSeries;
@@ -78,7 +78,9 @@ impl Loads {
     /// Stores a host's report. Only runs that are placed on that host count.
     pub(crate) fn note(&self, state: &State, host: &str, report: &LoadReport, now: Instant) {
         if let Some(load) = report.host {
-            lock(&self.hosts).add(host, HOST, load, now, |name| state.host(name).is_some());
+            self.hosts
+                .lock()
+                .add(host, HOST, load, now, |name| state.host(name).is_some());
         }
         for run in report.runs.iter().take(RUNS_MAX) {
             if let Some(vm) = state.vm(&run.vm)
@@ -88,17 +90,19 @@ impl Loads {
                 self.firewall.note(run, now);
                 let Some(load) = run.load else { continue };
                 let exists = |name: &str| state.vm(name).is_some();
-                lock(&self.vms).add(&run.vm, identity(vm), bounded(vm, load), now, exists);
+                self.vms
+                    .lock()
+                    .add(&run.vm, identity(vm), bounded(vm, load), now, exists);
             }
         }
     }
 
     pub(crate) fn of_vm<T>(&self, vm: &Vm, read: impl FnOnce(&LoadSeries) -> Option<T>) -> Option<T> {
-        read(lock(&self.vms).get(&vm.spec.as_ref()?.name, identity(vm))?)
+        read(self.vms.lock().get(&vm.spec.as_ref()?.name, identity(vm))?)
     }
 
     pub(crate) fn of_host<T>(&self, host: &str, read: impl FnOnce(&LoadSeries) -> Option<T>) -> Option<T> {
-        read(lock(&self.hosts).get(host, HOST)?)
+        read(self.hosts.lock().get(host, HOST)?)
     }
 
     /// The VM's name and load, if it runs and has a recent report.
@@ -137,10 +141,6 @@ impl Loads {
             vms: state.vms().filter_map(of_vm).collect(),
         }
     }
-}
-
-fn lock(table: &Mutex<Table>) -> MutexGuard<'_, Table> {
-    table.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 fn host_names(state: &State) -> impl Iterator<Item = &str> {

@@ -5,10 +5,10 @@
 //! Reports from all hosts do not prove that the leases have ended: a copy of a machine can report instead of the
 //! original, and the backup may not list all hosts.
 
-use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 use drover_state::State;
+use parking_lot::Mutex;
 
 /// The cluster's restore count, and when this controller first saw it. All old leases were granted before that time.
 #[derive(Debug, Default)]
@@ -21,7 +21,7 @@ impl LostLeases {
             return Duration::ZERO;
         }
         let restores = state.lineage().restores;
-        let mut seen = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut seen = self.0.lock();
         seen.take_if(|(of, _)| *of != restores);
         let (_, since) = *seen.get_or_insert((restores, now));
         Duration::from_millis(state.host_timeout_ms_max())

@@ -4,11 +4,11 @@
 //! This module decides no outcome. `reconcile::migrations` reads from here how long a migration has been stalled.
 
 use std::collections::BTreeMap;
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use drover_proto::v1::{Migration, MigrationPhase, Progress, StreamProgress};
 use drover_state::limits::{STREAMS_MAX, VMS_MAX};
+use parking_lot::Mutex;
 use tokio::sync::watch;
 
 /// Progress of all running migrations.
@@ -56,7 +56,7 @@ impl ProgressTable {
         if !lacks && drover_state::is_committed(migration) || drover_state::is_ended(migration) {
             return;
         }
-        let mut table = self.lock();
+        let mut table = self.migrations.lock();
         let Some(entry) = entry(&mut table, migration, now) else {
             return;
         };
@@ -94,7 +94,7 @@ impl ProgressTable {
 
     /// How long the migration has been in its current state; begins with the first call.
     pub fn phase_times(&self, migration: &Migration, now: Instant) -> PhaseTimes {
-        let mut table = self.lock();
+        let mut table = self.migrations.lock();
         let Some(entry) = entry(&mut table, migration, now) else {
             return PhaseTimes::default();
         };
@@ -109,19 +109,19 @@ impl ProgressTable {
 
     /// Whether the target has begun to discard outdated pages for post-copy. Only then does it report remaining bytes.
     pub fn target_discards(&self, migration: &Migration) -> bool {
-        let table = self.lock();
+        let table = self.migrations.lock();
         let reported = table.get(&migration.id).and_then(|entry| entry.target.as_ref());
         reported.is_some_and(|progress| progress.bytes_remaining > 0)
     }
 
     /// Removes all migrations for which `keep` is false.
     pub fn retain(&self, keep: impl Fn(&str) -> bool) {
-        self.lock().retain(|id, _| keep(id));
+        self.migrations.lock().retain(|id, _| keep(id));
     }
 
     /// Removes everything when this controller gains or loses the leadership.
     pub fn clear(&self) {
-        self.lock().clear();
+        self.migrations.lock().clear();
     }
 
     /// The most advanced phase, replicated or reported.
@@ -131,7 +131,7 @@ impl ProgressTable {
                 .as_ref()
                 .map_or(MigrationPhase::Unspecified, Progress::phase)
         };
-        match self.lock().get(&migration.id) {
+        match self.migrations.lock().get(&migration.id) {
             Some(entry) if migration.phase() == MigrationPhase::PreCopy => migration
                 .phase()
                 .max(reported(&entry.source))
@@ -147,23 +147,20 @@ impl ProgressTable {
         if drover_state::is_ended(&migration) {
             return migration;
         }
-        let figures = self.lock().get(&migration.id).and_then(|entry| match phase {
+        let shown = |entry: &Entry| match phase {
             // During post-copy, only the target knows which pages are missing.
             MigrationPhase::PostCopy => entry.target.clone(),
             // Before the switchover use the source's progress, because the target does not know how much is left to send.
             _ if phase < MigrationPhase::Switchover => entry.source.clone(),
             _ => entry.source.as_ref().or(entry.target.as_ref()).cloned(),
-        });
+        };
+        let figures = self.migrations.lock().get(&migration.id).and_then(shown);
         if let Some(mut progress) = figures {
             progress.set_phase(phase);
             migration.progress = Some(progress);
         }
         migration.set_phase(phase);
         migration
-    }
-
-    fn lock(&self) -> MutexGuard<'_, BTreeMap<String, Entry>> {
-        self.migrations.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 

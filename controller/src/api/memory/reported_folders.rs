@@ -5,11 +5,11 @@
 //! first report; the volume then keeps its old pool, and a scan finds its data.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Mutex, PoisonError};
 
 use drover_proto::v1::PoolVolume;
 use drover_state::State;
 use drover_state::limits::VOLUMES_MAX;
+use parking_lot::Mutex;
 
 /// Maximum number of stored folders. Each volume has one, and a moved volume also leaves an empty one.
 const FOLDERS_MAX: usize = 2 * VOLUMES_MAX;
@@ -25,7 +25,7 @@ impl ReportedFolders {
     /// Stores a host's folders, and adds to `report` other hosts' folders that may be the source or target of a move.
     pub fn complete(&self, state: &State, report: &mut Vec<PoolVolume>) {
         let restores = state.lineage().restores;
-        let mut known = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut known = self.0.lock();
         known.take_if(|(of, _)| *of != restores || state.recovery().is_none());
         if state.recovery().is_some() {
             complete(&mut known.get_or_insert((restores, Folders::new())).1, report);

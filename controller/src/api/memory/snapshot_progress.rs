@@ -2,10 +2,10 @@
 //! new leader gets the next report within a fraction of a second.
 
 use std::collections::BTreeMap;
-use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use drover_proto::v1::{Snapshot, SnapshotPhase, SnapshotProgress, Vm, Volume};
 use drover_state::content_to_fill;
+use parking_lot::Mutex;
 
 /// Maximum number of table entries, more than a cluster ever runs at the same time. If it is full, it is cleared, and
 /// the next reports fill it again.
@@ -21,13 +21,9 @@ pub struct SnapshotTable {
 }
 
 impl SnapshotTable {
-    fn lock(&self) -> MutexGuard<'_, BTreeMap<Entry, SnapshotProgress>> {
-        self.entries.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Stores the progress that an agent has reported.
     pub(crate) fn note(&self, entry: Entry, progress: SnapshotProgress) {
-        let mut entries = self.lock();
+        let mut entries = self.entries.lock();
         if entries.len() >= ENTRIES_MAX && !entries.contains_key(&entry) {
             entries.clear();
         }
@@ -35,14 +31,14 @@ impl SnapshotTable {
     }
 
     pub(crate) fn get(&self, entry: &Entry) -> Option<SnapshotProgress> {
-        self.lock().get(entry).copied()
+        self.entries.lock().get(entry).copied()
     }
 
     /// The snapshot with its progress, while it is being taken.
     pub(crate) fn merge(&self, snapshot: Snapshot) -> Snapshot {
         let entry = (snapshot.id.clone(), 0);
         if snapshot.phase() != SnapshotPhase::Creating {
-            self.lock().remove(&entry);
+            self.entries.lock().remove(&entry);
             return snapshot;
         }
         let progress = self.get(&entry);
@@ -102,6 +98,6 @@ mod tests {
         for number in 0..=ENTRIES_MAX as u64 {
             table.note((String::new(), number), SnapshotProgress::default());
         }
-        assert_eq!(table.lock().len(), 1);
+        assert_eq!(table.entries.lock().len(), 1);
     }
 }

@@ -1,18 +1,18 @@
 //! The leader's data on keepers and witnesses: the latest keeper reports, its own probes, and the current survey.
 
 use std::collections::BTreeMap;
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use drover_proto::v1::{Host, HostState, KeeperReport, WitnessRef, WitnessSurvey};
 use drover_state::State;
-use drover_state::terms::has_keeper;
-use drover_witness::{ADDRS_MAX, WITNESSES_MAX};
+use drover_state::terms::{SET_SIZE_MAX, has_keeper};
+use drover_witness::ADDRS_MAX;
+use parking_lot::Mutex;
 
 /// Keys of the host labels that name failure domains, largest first.
 pub(crate) const DOMAIN_KEYS: [&str; 3] = ["zone", "room", "rack"];
 /// Maximum number of addresses kept from a report: enough for a keeper's witnesses and a survey's candidates.
-const UNREACHED_ADDRS_MAX: usize = 2 * WITNESSES_MAX * ADDRS_MAX;
+const UNREACHED_ADDRS_MAX: usize = 2 * SET_SIZE_MAX * ADDRS_MAX;
 /// Maximum length of a witness address, in bytes.
 const ADDR_BYTES_MAX: usize = 64;
 /// How long a refused registration shows that a new boot is waiting. Agents retry more often.
@@ -65,7 +65,7 @@ pub struct WitnessStatus {
 impl Witnesses {
     /// Stores the keeper report from a heartbeat received at `now`. `None` clears it.
     pub fn note_report(&self, host: &str, report: Option<KeeperReport>, now: Instant) {
-        let mut table = self.lock();
+        let mut table = self.0.lock();
         table.reboots.remove(host);
         let reports = &mut table.observed.reports;
         let earlier = reports.remove(host);
@@ -81,12 +81,13 @@ impl Witnesses {
 
     /// Records that another boot of a known host was refused at `now`. The host's next heartbeat clears the record.
     pub(crate) fn note_reboot(&self, host: &str, now: Instant) {
-        self.lock().reboots.insert(host.to_owned(), now);
+        self.0.lock().reboots.insert(host.to_owned(), now);
     }
 
     /// Whether another boot of the host is waiting to register. It may also be a copy of the host.
     pub(crate) fn is_rebooted(&self, host: &str, now: Instant) -> bool {
-        self.lock()
+        self.0
+            .lock()
             .reboots
             .get(host)
             .is_some_and(|at| now <= *at + REBOOT_VALID_FOR)
@@ -94,7 +95,7 @@ impl Witnesses {
 
     /// The report in the host's latest heartbeat.
     pub fn report(&self, host: &str) -> Option<KeeperReport> {
-        self.lock().observed.report(host).cloned()
+        self.0.lock().observed.report(host).cloned()
     }
 
     /// Summarizes the state of the witnesses. The summary is complete only on the leader.
@@ -108,13 +109,13 @@ impl Witnesses {
         WitnessSummary {
             witnesses: state.witnesses().iter().map(status).collect(),
             hosts_up: state.hosts().filter(|host| host.state() == HostState::Up).count(),
-            obstacle: self.lock().obstacle.clone(),
+            obstacle: self.0.lock().obstacle.clone(),
         }
     }
 
     /// A copy of the reports and probes. Forgets the hosts that were removed.
     pub(crate) fn observations(&self, state: &State) -> Observations {
-        let mut table = self.lock();
+        let mut table = self.0.lock();
         table
             .observed
             .reports
@@ -124,35 +125,32 @@ impl Witnesses {
     }
 
     pub(crate) fn note_probe(&self, witness: WitnessRef, unreached_addrs: Vec<String>) {
-        let mut table = self.lock();
+        let mut table = self.0.lock();
         table.observed.probes.retain(|(probed, _)| *probed != witness);
         table.observed.probes.push((witness, unreached_addrs));
     }
 
     /// Drops the probe results of all witnesses except `witnesses`.
     pub(crate) fn keep_probes(&self, witnesses: &[&WitnessRef]) {
-        self.lock()
+        self.0
+            .lock()
             .observed
             .probes
             .retain(|(probed, _)| witnesses.contains(&probed));
     }
 
     pub(crate) fn survey(&self) -> Option<WitnessSurvey> {
-        self.lock().survey.clone()
+        self.0.lock().survey.clone()
     }
 
     pub(crate) fn publish(&self, survey: Option<WitnessSurvey>, obstacle: Option<String>) {
-        let mut table = self.lock();
+        let mut table = self.0.lock();
         (table.survey, table.obstacle) = (survey, obstacle);
     }
 
     /// Clears all data when this controller becomes the leader.
     pub(crate) fn clear(&self) {
-        *self.lock() = Table::default();
-    }
-
-    fn lock(&self) -> MutexGuard<'_, Table> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        *self.0.lock() = Table::default();
     }
 }
 

@@ -10,7 +10,7 @@ use drover_proto::v1::{DeleteImageRequest, Reason, ReportImageRemoval};
 use drover_proto::{ApiError, Code};
 use drover_state::{Operation, State, Topic};
 use futures_util::future::join_all;
-use tokio::time::{Instant, sleep, timeout_at};
+use tokio::time::sleep;
 
 use crate::api::Api;
 
@@ -87,14 +87,8 @@ impl Api {
 
     /// Waits for the image's uploads, which would otherwise recreate it after the deletion. Returns false on timeout.
     async fn await_uploads(&self, operation: &str, name: &str) -> bool {
-        let consensus = &self.shared.consensus;
-        let (until, mut changed) = (Instant::now() + UPLOAD_TIMEOUT, consensus.changed());
-        while consensus.read(|state| state.awaits_upload(operation, name)) {
-            if !matches!(timeout_at(until, changed.changed()).await, Ok(Ok(()))) {
-                return false;
-            }
-        }
-        true
+        let has_ended = |state: &State| !state.awaits_upload(operation, name);
+        self.shared.consensus.wait_until(UPLOAD_TIMEOUT, has_ended).await
     }
 }
 

@@ -41,6 +41,7 @@ use tonic::{Code as GrpcCode, Request, Response, Status};
 use crate::api::auth::caller::{Caller, Service};
 use crate::api::calls::actions::{Asked, Outcome, to_the_end};
 use crate::api::calls::channels::Channels;
+use crate::api::calls::levels;
 use crate::api::calls::on_leader::Call;
 use crate::api::calls::requests::Answer;
 use crate::api::guests::console::{VmLocation, agent, agent_answer};
@@ -89,11 +90,6 @@ impl<S> Pieces for S where S: Stream<Item = Result<ImportImageRequest, Status>> 
 impl Api {
     /// Bytes of data in one message of an import.
     pub(crate) const IMAGE_PIECE_BYTES_MAX: usize = PIECE_BYTES_MAX;
-
-    /// `ImportImage` for a caller in this process.
-    pub(crate) async fn import_stream(&self, request: Request<impl Pieces>) -> Answer<ImportImageResponse> {
-        import(self, request).await
-    }
 }
 
 /// Forwards the image to the hosts and returns the result for each host.
@@ -102,6 +98,7 @@ pub(crate) async fn import(api: &Api, request: Request<impl Pieces>) -> Answer<I
     let (metadata, extensions, mut requests) = request.into_parts();
     let first = next_piece(&mut requests).await?;
     api.shared.admit::<rpc::ImportImage>(&caller, &first)?;
+    levels::check_stream(&api.shared.consensus, &first).await?;
     check_image_name("name", &first.name)?;
     let permit = IMPORTS.acquire().await;
     let permit = permit.map_err(|error| ApiError::new(Code::Internal, error.to_string()))?;
@@ -484,18 +481,11 @@ async fn remove_everywhere(call: Call, name: String) -> Outcome {
 /// Waits until these hosts no longer report the image. Hosts can share a folder, so a host that found no file to delete
 /// may still need to update its report.
 async fn await_reports(call: &Call, name: &str, hosts: &[String]) {
-    let until = Instant::now() + REPORT_TIMEOUT;
-    let mut changed = call.api.consensus.changed();
-    loop {
-        changed.borrow_and_update();
-        let is_reported = call.api.consensus.read(|state| {
-            let mut hosts = hosts.iter().filter_map(|host| state.host(host));
-            hosts.any(|host| image_on(host, name).is_some())
-        });
-        if !is_reported || timeout_at(until, changed.changed()).await.is_err() {
-            return;
-        }
-    }
+    let is_gone = |state: &State| {
+        let mut hosts = hosts.iter().filter_map(|host| state.host(host));
+        hosts.all(|host| image_on(host, name).is_none())
+    };
+    call.api.consensus.wait_until(REPORT_TIMEOUT, is_gone).await;
 }
 
 async fn remove(call: &Call, location: &VmLocation, name: String) -> Result<bool, ApiError> {

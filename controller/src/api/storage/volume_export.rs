@@ -26,6 +26,7 @@ use tonic::{Request, Response, Status, Streaming};
 use super::images::too_old;
 use crate::api::Api;
 use crate::api::auth::caller::{Caller, Service};
+use crate::api::calls::levels;
 use crate::api::calls::requests::Answer;
 use crate::api::guests::connect::refused;
 use crate::api::guests::console::{VmLocation, agent_answer};
@@ -65,6 +66,7 @@ pub(crate) async fn export(api: &Api, request: Request<ExportVolumeRequest>) -> 
     catch_up(api).await?;
     let changed = shared.consensus.changed();
     shared.admit::<rpc::ExportVolume>(&caller, &asked)?;
+    levels::check_stream(&shared.consensus, &asked).await?;
     let content = shared.consensus.read(|state| volume_content(state, &asked))?;
     let place = shared.exports.take(caller.audit_name())?;
     let source = find_source(api, &content).await?;

@@ -3,7 +3,7 @@
 //! Each call goes to the VM's VMM according to the local state, and is cancelled if the VM moves. A call that fails
 //! during a migration, reboot or failover is retried. [`Link::unless_ended`] decides when the link ends.
 
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use drover_pki::host_dns;
@@ -17,6 +17,7 @@ use drover_proto::{ApiError, Code, rpc};
 use drover_screen::{InputQueue, InvalidPicture, Picture};
 use drover_state::access::Scoped;
 use drover_state::{State, uuid_of};
+use parking_lot::Mutex;
 use tokio::time::{sleep, timeout};
 use tonic::{Request, Response, Status};
 
@@ -89,7 +90,7 @@ impl Link {
             (check_screen(name, known).is_ok() == verdict.is_ok()).then_some(())
         };
         // A timeout means that the VM has changed again. The later checks report that change.
-        let _ = timeout(CATCH_UP_TIMEOUT, link.wait_for(agrees)).await;
+        let _ = timeout(CATCH_UP_TIMEOUT, link.api.consensus.wait_for(agrees)).await;
         api.shared.admit::<R>(&link.caller, asked)?;
         verdict?;
         Ok(link)
@@ -102,19 +103,6 @@ impl Link {
     fn vm<'a>(&self, state: &'a State) -> Result<&'a Vm, ApiError> {
         let known = state.vm(&self.name).filter(|vm| uuid_of(vm) == self.uuid);
         known.ok_or_else(|| ApiError::new(Code::VmNotFound, format!("{} was deleted", self.name)).field("vm"))
-    }
-
-    /// Calls `look` after each state change until it returns a value.
-    async fn wait_for<T>(&self, look: impl Fn(&State) -> Option<T>) -> T {
-        let mut changed = self.api.consensus.changed();
-        loop {
-            changed.borrow_and_update();
-            if let Some(found) = self.api.consensus.read(&look) {
-                return found;
-            }
-            // This cannot fail, because `self.api` keeps the sender alive.
-            let _ = changed.changed().await;
-        }
     }
 
     /// Runs `work` until the VM is stopped or deleted, the caller loses its access, or this controller stops.
@@ -134,7 +122,7 @@ impl Link {
         tokio::select! {
             biased;
             status = refused::<rpc::ConnectScreen>(self.api.clone(), self.caller.clone(), asked) => Err(ApiError::from(&status)),
-            fault = self.wait_for(has_no_screen) => Err(fault),
+            fault = self.api.consensus.wait_for(has_no_screen) => Err(fault),
             _ = self.api.consensus.failed() => {
                 Err(ApiError::new(Code::NoLeader, "this controller stops; connect to another one"))
             }
@@ -148,7 +136,7 @@ impl Link {
     }
 
     fn boot_in(&self, state: &State) -> u64 {
-        let mut run = lock(&self.run);
+        let mut run = self.run.lock();
         if let Some(now) = self.vm(state).ok().and_then(|vm| vm.placement.as_ref()) {
             // The state records only how the latest run began, so a skipped epoch counts as a reboot.
             let has_migrated = now.epoch == run.epoch + 1 && !now.started_by_migration.is_empty();
@@ -162,12 +150,12 @@ impl Link {
 
     /// Waits until the VM has started with firmware, and returns the boot number.
     pub(super) async fn wait_until_running(&self) -> u64 {
-        self.wait_for(|state| {
+        let started = |state: &State| {
             let vm = self.vm(state).ok()?;
             (!matches!(vm.state(), VmState::Pending | VmState::Starting | VmState::Failed))
                 .then(|| self.boot_in(state))
-        })
-        .await
+        };
+        self.api.consensus.wait_for(started).await
     }
 
     /// Returns the location of the VM's VMM and the guest's boot number.
@@ -195,7 +183,7 @@ impl Link {
         tokio::select! {
             biased;
             answer = timeout(wait + AGENT_TIMEOUT, ask(agent)) => agent_answer(location, answer).map(Response::into_inner),
-            () = self.wait_for(has_moved) => Err(ApiError::new(Code::StaleEpoch, format!("{} has left {}", self.name, location.host))),
+            () = self.api.consensus.wait_for(has_moved) => Err(ApiError::new(Code::StaleEpoch, format!("{} has left {}", self.name, location.host))),
         }
     }
 
@@ -244,7 +232,7 @@ impl Link {
             let request = WriteScreenRequest {
                 vm: self.name.clone(),
                 epoch: location.epoch,
-                ..lock(input).offer()
+                ..input.lock().offer()
             };
             let offered = request.events.len();
             let ask = |mut agent: Agent| async move { agent.write_screen(request).await };
@@ -252,13 +240,13 @@ impl Link {
                 // After a reboot, remove nothing from the queue, which may already hold input for the new boot.
                 Ok(_) if self.boot() != boot => return Ok(Delivery::Rebooted),
                 Ok(answer) => {
-                    lock(input).accept(offered.min(answer.accepted as usize));
+                    input.lock().accept(offered.min(answer.accepted as usize));
                     answer.accepted as usize >= offered
                 }
                 Err(fault) if is_passing(&fault) => false,
                 Err(fault) => return Err(fault),
             };
-            if lock(input).is_empty() {
+            if input.lock().is_empty() {
                 return Ok(Delivery::Complete);
             }
             if !is_all_accepted {
@@ -298,8 +286,4 @@ pub(super) fn invalid_picture(error: InvalidPicture) -> ApiError {
         Code::Internal,
         format!("the VMM has sent an invalid picture: {error}"),
     )
-}
-
-pub(super) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

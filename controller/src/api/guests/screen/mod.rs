@@ -11,17 +11,17 @@ mod link;
 mod pixel_threads;
 pub(crate) mod session;
 
-use std::sync::Mutex;
 use std::time::Duration;
 
 use drover_proto::v1::{GetScreenshotRequest, KeyboardLayout, Screenshot, SendKeysRequest, SendKeysResponse};
 use drover_proto::{ApiError, Code, TYPING_TIMEOUT, rpc};
 use drover_screen::{InputQueue, Keystroke, Layout, TypingError};
+use parking_lot::Mutex;
 use prost::Message;
 use tokio::time::{Instant, sleep, sleep_until};
 use tonic::{Request, Response};
 
-use self::link::{Delivery, Link, RETRY_INTERVAL, is_passing, lock};
+use self::link::{Delivery, Link, RETRY_INTERVAL, is_passing};
 use self::pixel_threads::off_runtime;
 use crate::api::Api;
 use crate::api::calls::requests::Answer;
@@ -83,7 +83,7 @@ pub(crate) async fn send_keys(api: &Api, request: Request<SendKeysRequest>) -> A
         for stroke in &strokes {
             sleep_until(next).await;
             next = Instant::now() + delay;
-            stroke.press(&mut lock(&input));
+            stroke.press(&mut input.lock());
             if link.deliver(&input, boot).await? == Delivery::Rebooted {
                 return Err(ApiError::new(Code::VmState, format!("{} has rebooted", asked.vm)));
             }

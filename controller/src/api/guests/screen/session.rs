@@ -13,13 +13,13 @@
 //! a picture of the new boot. A viewer that never got a picture, such as a script that only types, can always type.
 
 use std::pin::Pin;
-use std::sync::Mutex;
 use std::time::Duration;
 
 use drover_proto::v1::{ConnectScreenRequest, ConnectScreenResponse};
 use drover_proto::{ApiError, Code, rpc};
 use drover_screen::{GREETING, InputQueue, Layout, Painter, Session};
 use futures_util::stream::once;
+use parking_lot::Mutex;
 use tokio::sync::{Notify, mpsc, oneshot};
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 use tokio_stream::wrappers::ReceiverStream;
@@ -27,9 +27,10 @@ use tokio_stream::{Stream, StreamExt};
 use tonic::{Request, Response, Status};
 
 use super::layout;
-use super::link::{Link, PARTS_MAX, RETRY_INTERVAL, invalid_picture, is_passing, lock};
+use super::link::{Link, PARTS_MAX, RETRY_INTERVAL, invalid_picture, is_passing};
 use super::pixel_threads::off_runtime;
 use crate::api::Api;
+use crate::api::calls::levels;
 use crate::api::calls::requests::Answer;
 use crate::request_id;
 
@@ -65,6 +66,7 @@ impl Api {
         let first = first.transpose()?.unwrap_or_default();
         let call = Request::from_parts(metadata, extensions, ());
         let link = Link::open::<rpc::ConnectScreen>(self, call, &first.vm, &first).await?;
+        levels::check_stream(&self.shared.consensus, &first).await?;
         let layout = layout(first.layout)?;
 
         let (responses, queue) = mpsc::channel(2);
@@ -75,7 +77,7 @@ impl Api {
             let input = Mutex::new(InputQueue::new(viewer));
             let served = serve(&link, &first.vm, layout, &input, requests, responses);
             let _ = report.send(link.unless_ended(served).await);
-            lock(&input).cancel();
+            input.lock().cancel();
             flush(&link, &input, link.boot(), RELEASE_TIMEOUT).await;
         }));
         let failure = once(outcome).filter_map(|outcome| Some(Err(Status::from(outcome.ok()?.err()?))));
@@ -126,7 +128,7 @@ async fn serve(
 
 /// Delivers the remaining input within `limit`. Errors are ignored, because the viewer has disconnected.
 async fn flush(link: &Link, input: &Mutex<InputQueue>, boot: u64, limit: Duration) {
-    if !lock(input).is_empty() {
+    if !input.lock().is_empty() {
         let _ = timeout(limit, link.deliver(input, boot)).await;
     }
 }
@@ -155,8 +157,8 @@ impl Viewer<'_> {
     /// Returns the current boot number, and cancels input that was queued for an earlier boot.
     fn follow_boot(&self) -> u64 {
         let boot = self.link.boot();
-        if std::mem::replace(&mut *lock(&self.input_boot), boot) != boot {
-            lock(self.input).cancel();
+        if std::mem::replace(&mut *self.input_boot.lock(), boot) != boot {
+            self.input.lock().cancel();
         }
         boot
     }
@@ -164,11 +166,13 @@ impl Viewer<'_> {
     async fn receive(&self, mut requests: impl Requests) -> Result<(), ApiError> {
         while let Some(Ok(request)) = requests.next().await {
             let boot = self.follow_boot();
-            let shows_old_guest = lock(&self.shown_boot).is_some_and(|shown| shown != boot);
+            let shows_old_guest = self.shown_boot.lock().is_some_and(|shown| shown != boot);
             let reply = if shows_old_guest {
-                lock(&self.session).receive(&request.data, &mut InputQueue::default())
+                self.session
+                    .lock()
+                    .receive(&request.data, &mut InputQueue::default())
             } else {
-                lock(&self.session).receive(&request.data, &mut lock(self.input))
+                self.session.lock().receive(&request.data, &mut self.input.lock())
             };
             let reply = reply.map_err(|error| ApiError::new(Code::InvalidArgument, error.to_string()))?;
             self.send(&reply).await;
@@ -182,7 +186,7 @@ impl Viewer<'_> {
         let mut keep_alive_at = Instant::now();
         loop {
             let (is_empty, holds_any) = {
-                let input = lock(self.input);
+                let input = self.input.lock();
                 (input.is_empty(), input.holds_any())
             };
             if is_empty {
@@ -203,15 +207,15 @@ impl Viewer<'_> {
             self.wait_for(&mut painter, Painter::is_asked).await;
             let next = Instant::now() + UPDATE_INTERVAL;
             painter = self.read(painter, &mut boot).await?;
-            painter.want(lock(&self.session).take_wanted());
+            painter.want(self.session.lock().take_wanted());
             if painter.has_update() {
                 let update;
                 (update, painter) = off_runtime(move || (painter.update(), painter)).await?;
-                lock(&self.session).set_screen_size(painter.picture().size());
+                self.session.lock().set_screen_size(painter.picture().size());
                 self.send(&update.unwrap_or_default()).await;
             }
             // Record the boot even if no update was sent, because the viewer then already shows the same pixels.
-            *lock(&self.shown_boot) = Some(boot);
+            *self.shown_boot.lock() = Some(boot);
             sleep_until(next).await;
         }
     }
@@ -219,7 +223,7 @@ impl Viewer<'_> {
     /// Passes the viewer's requests to `painter` until `is_due` holds.
     async fn wait_for(&self, painter: &mut Painter, is_due: fn(&Painter) -> bool) {
         loop {
-            painter.want(lock(&self.session).take_wanted());
+            painter.want(self.session.lock().take_wanted());
             if is_due(painter) {
                 return;
             }

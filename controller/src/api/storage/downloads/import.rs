@@ -10,7 +10,7 @@ use tokio::sync::oneshot;
 use utoipa::ToSchema;
 
 use super::{Downloads, fault};
-use crate::api::storage::images::Pieces;
+use crate::api::storage::images::{self, Pieces};
 use crate::api::{Api, Caller};
 
 /// The source of an image.
@@ -49,7 +49,7 @@ impl Api {
         let messages = downloads.fetcher.open(url, first).await?;
         let (_connected, disconnected) = oneshot::channel::<()>();
         let messages = verified(messages, expected).take_until(disconnected);
-        let imported = self.import_stream(caller.clone().request(messages)).await;
+        let imported = images::import(self, caller.clone().request(messages)).await;
         Ok(imported.map_err(fault)?.into_inner())
     }
 }

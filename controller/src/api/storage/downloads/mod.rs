@@ -25,14 +25,14 @@ use drover_proto::v1::{
 use drover_proto::{ApiError, Code, rpc};
 use drover_state::limits::URL_BYTES_MAX;
 use drover_state::{Revised, State, download_name, image_on, is_download, occupies};
-use tokio::time::{Instant, timeout, timeout_at};
+use tokio::time::timeout;
 use tonic::Status;
 use url::Url;
 
 pub use self::allowed::{MediaConfig, UrlPrefix};
 use self::fetch::Fetcher;
 pub(crate) use self::import::UrlImport;
-use super::images::announce_import;
+use super::images::{self, announce_import};
 use crate::api::calls::actions::to_the_end;
 use crate::api::calls::turns::{NamedLocks, Turns};
 use crate::api::{Api, Caller};
@@ -173,7 +173,7 @@ impl Api {
         };
         announce_import(self, caller, name).await?;
         let messages = downloads.fetcher.open(url, first).await?;
-        let imported = self.import_stream(self.own_caller().request(messages)).await;
+        let imported = images::import(self, self.own_caller().request(messages)).await;
         self.await_image(name, imported.map_err(fault)?.into_inner())
             .await
     }
@@ -199,13 +199,11 @@ impl Api {
                     .is_some_and(|image| !image.blake3.is_empty() || !image.problem.is_empty())
             })
         };
-        let (until, mut changed) = (Instant::now() + REPORT_TIMEOUT, self.shared.consensus.changed());
-        while !self.shared.consensus.read(is_reported) {
-            // Ignore a timeout. `UpdateVm` fails if the VM's own host has not reported the image.
-            if !matches!(timeout_at(until, changed.changed()).await, Ok(Ok(()))) {
-                break;
-            }
-        }
+        // Ignore a timeout. `UpdateVm` fails if the VM's own host has not reported the image.
+        self.shared
+            .consensus
+            .wait_until(REPORT_TIMEOUT, is_reported)
+            .await;
         Ok(())
     }
 
