@@ -32,8 +32,10 @@ const CHUNK_PREFIX: u8 = 4;
 
 /// A snapshot is stored in chunks of this size, because RocksDB copies a value several times in memory.
 const CHUNK_BYTES: usize = 1 << 20;
-/// Memtable size in bytes, large enough for the log entries between two snapshots.
-const WRITE_BUFFER_BYTES: usize = 16 << 20;
+/// Memtable size in bytes. An idle controller keeps up to this much in memory.
+const WRITE_BUFFER_BYTES: usize = 4 << 20;
+/// Maximum number of memtables. While a slow disk flushes a snapshot, 16 MiB of entries fit before RocksDB delays writes.
+const WRITE_BUFFERS_MAX: i32 = 6;
 /// Longest content of a record, bytes. RocksDB stores lengths in 32 bits, and silently leaves a longer value out of its batch.
 const CONTENT_BYTES_MAX: usize = u32::MAX as usize - record::HEADER_BYTES;
 
@@ -366,6 +368,11 @@ fn options() -> Options {
     options.set_wal_recovery_mode(DBRecoveryMode::PointInTime);
     options.set_paranoid_checks(true);
     options.set_write_buffer_size(WRITE_BUFFER_BYTES);
+    options.set_max_write_buffer_number(WRITE_BUFFERS_MAX);
+    // Four times the defaults, so that the small files do not cause frequent compactions or write stalls.
+    options.set_level_zero_file_num_compaction_trigger(16);
+    options.set_level_zero_slowdown_writes_trigger(80);
+    options.set_level_zero_stop_writes_trigger(144);
     // Limit the number and size of RocksDB's diagnostic log files.
     options.set_keep_log_file_num(2);
     options.set_max_log_file_size(1 << 20);

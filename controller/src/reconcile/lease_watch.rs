@@ -88,11 +88,10 @@ impl Reconciler for LeaseWatch {
         }
         let commands = self.leases.plan(state, now);
         let about_hosts = self.leases.inquiry.queries(now.instant).into_iter();
+        let mut controllers: Option<Vec<Peer>> = None;
         for query in about_hosts.chain(self.leases.ended_runs.queries(now.instant)) {
-            let (links, relay) = (
-                self.links.clone(),
-                relay_of(&query.witness, &self.consensus.peers()),
-            );
+            let controllers = controllers.get_or_insert_with(|| self.consensus.peers());
+            let (links, relay) = (self.links.clone(), relay_of(&query.witness, controllers));
             self.calls.spawn(async move {
                 let outcome = ask(&links, &query, relay).await;
                 (query, outcome, Instant::now())
@@ -146,7 +145,7 @@ async fn ask(
 }
 
 /// The `Witness` service of the controller on the witness's machine, unless that is the witness itself.
-fn relay_of(witness: &WitnessRef, controllers: &[Peer]) -> Option<WitnessRef> {
+pub(super) fn relay_of(witness: &WitnessRef, controllers: &[Peer]) -> Option<WitnessRef> {
     let ips: Vec<_> = witness.addrs.iter().filter_map(|addr| machine_ip(addr)).collect();
     let controller = controllers
         .iter()

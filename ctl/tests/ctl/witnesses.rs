@@ -3,6 +3,7 @@
 use drover_proto::v1;
 
 use crate::fake::Fake;
+use crate::host::drained;
 use crate::unreachable::assert_ends;
 
 #[test]
@@ -16,6 +17,10 @@ fn witnesses_and_the_automatic_fence_are_set() {
         ("--witness-hosts a,b,c", 0, "witness mode: named (a, b, c)"),
         ("--fence-after 2m", 0, "fence after: 120000 ms"),
         ("--fence-after off", 0, "fence after: off"),
+        ("--fence-after 10s", 0, "fence after: 10000 ms"),
+        ("--fence-after 24h", 0, "fence after: 86400000 ms"),
+        ("--fence-after 9s", 2, "from 10s to 24h"),
+        ("--fence-after 25h", 2, "from 10s to 24h"),
         ("--fence-after 0s", 2, "or off"),
         ("--witnesses inherited", 2, "inherited"),
         ("--witnesses none --witness-hosts a", 2, "--witness-hosts"),
@@ -66,5 +71,30 @@ fn the_status_names_the_losses_that_prevent_failover_or_pause_guests() {
         "ctl cluster set --witnesses hosts",
     ] {
         assert_ends(&status, 0, words);
+    }
+}
+
+#[test]
+fn draining_or_removing_a_witness_that_failovers_need_causes_a_warning() {
+    for witness in ["host1", "host2"] {
+        let fake = drained(v1::DrainPhase::Empty, None);
+        fake.state().availability = Some(v1::Availability {
+            witness_choice: Some(v1::WitnessChoice {
+                mode: v1::WitnessMode::Named.into(),
+                hosts: vec![witness.into()],
+            }),
+            blocks_failover: vec![witness.into()],
+            ..Default::default()
+        });
+        for line in [
+            "host drain host1 --dry-run",
+            "host drain host1 --no-wait",
+            "host drain host1",
+            "host remove host1",
+        ] {
+            let ended = fake.run(line);
+            let warns = ended.stderr.contains("--witness-hosts");
+            assert_eq!((ended.code, warns), (Some(0), witness == "host1"), "{ended:?}");
+        }
     }
 }

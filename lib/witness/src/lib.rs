@@ -17,7 +17,7 @@ pub use server::serve;
 pub use service::WitnessService;
 pub use table::{FENCE_MAX, RUNS_MAX, run_silence};
 
-/// Most witnesses in one set.
+/// Most witnesses in a set of hosts. A set that runs beside the controllers can be larger.
 pub const WITNESSES_MAX: usize = 5;
 /// Most addresses of a witness: one for each link.
 pub const ADDRS_MAX: usize = 2;

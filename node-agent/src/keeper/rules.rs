@@ -41,8 +41,8 @@ const PROBE_INTERVAL_MAX: Duration = Duration::from_secs(15);
 /// Bounds of the time limit of a call to a witness, which is a quarter of the lease.
 const HEAR_TIMEOUT_MIN: Duration = Duration::from_millis(500);
 const HEAR_TIMEOUT_MAX: Duration = Duration::from_secs(2);
-/// Number of witnesses that a round calls immediately. With five witnesses, three are a majority and save 40% of the calls.
-const FIRST_CALLS: usize = 3;
+/// Minimum number of witnesses that a round calls immediately.
+const FIRST_CALLS_MIN: usize = 3;
 /// Number of leases for which an ended run alone causes rounds. The leader asks after one lease without a heartbeat.
 const EXIT_CALL_LEASES: u64 = 2;
 /// Number of leases after the last heartbeat for which a gateway without guests causes rounds. That outlasts a slow leader,
@@ -150,9 +150,15 @@ pub(super) struct Calls {
 impl Calls {
     /// Each witness with the delay of its call. A delayed call is made only if its round [is open](Rules::is_open) then.
     pub(super) fn with_delays(self) -> impl Iterator<Item = (WitnessRef, Duration)> {
-        let delays = repeat_n(Duration::ZERO, FIRST_CALLS).chain(repeat(self.reserve_delay));
+        let delays =
+            repeat_n(Duration::ZERO, first_calls(self.witnesses.len())).chain(repeat(self.reserve_delay));
         self.witnesses.into_iter().zip(delays)
     }
+}
+
+/// How many of `witnesses` a round calls immediately. Calling only a majority saves 40% of the calls to five witnesses.
+fn first_calls(witnesses: usize) -> usize {
+    majority(witnesses).max(FIRST_CALLS_MIN)
 }
 
 struct Round {
@@ -378,7 +384,7 @@ impl Rules {
         let mut witnesses = self.witnesses().to_vec();
         // Rotate the witnesses so that none is skipped twice in a row, and each can confirm to a leader that the host is alive.
         let turn = usize::try_from(self.rounds).unwrap_or(0) % witnesses.len();
-        let first = turn * FIRST_CALLS % witnesses.len();
+        let first = turn * first_calls(witnesses.len()) % witnesses.len();
         witnesses.rotate_left(first);
         let (named, runs) = self.name_runs(now_ns);
         self.rounds += 1;

@@ -48,6 +48,23 @@ fn programs() -> (PathBuf, PathBuf) {
     (released, own)
 }
 
+/// Replaces the programs of the cluster's `count` controllers in turn, and calls `work` after each.
+fn install_controllers(cluster: &mut Cluster, programs: &Path, count: usize, mut work: impl FnMut(&Cluster)) {
+    cluster.use_programs(programs);
+    for controller in 0..count {
+        cluster.kill_controller(controller);
+        cluster.start_controller(controller);
+        await_some("the controller to answer", || {
+            cluster
+                .client
+                .cluster_at(controller)
+                .map_err(|fault| fault.to_string())
+        });
+        cluster.await_ready();
+        work(cluster);
+    }
+}
+
 /// The feature level of the released programs.
 fn released_level() -> u32 {
     let level = std::env::var("DROVER_RELEASED_LEVEL").expect("`cargo xtask test upgrade` sets it");

@@ -135,8 +135,7 @@ fn check_takeover(call: &Call, state: &State, spec: &HostSpec) -> Result<(), Api
 /// registers must not prevent the failover.
 async fn commit(call: &Call, host: &str, kind: Kind) -> Result<(), ApiError> {
     let mut proposal = call.propose("", kind);
-    let has_runs =
-        |state: &State| !state.awaits_report_of(host) && state.vms_on(host).any(drover_state::occupies);
+    let has_runs = |state: &State| !state.awaits_report_of(host) && state.has_runs(host);
     if call.api.consensus.read(has_runs) {
         return proposal.await.map(drop);
     }

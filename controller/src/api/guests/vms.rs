@@ -88,7 +88,9 @@ pub(crate) fn list(
         let wanted = state
             .vms_after(&request.after)
             .filter(|vm| visible.has_vm(vm) && is_asked_for(request, vm, freezes.state_of(term, vm)));
-        let shown = wanted.take(limit).map(|vm| Vm {
+        // Count them first, because a growing list of these large records would be copied to fresh pages many times.
+        let page: Vec<&Vm> = wanted.take(limit).collect();
+        let shown = page.into_iter().map(|vm| Vm {
             operation: state.operation_of_vm(vm),
             restoring_backup: state.restoring_backup(vm),
             ..drover_state::without_secrets(vm)

@@ -5,8 +5,8 @@ use std::net::{IpAddr, SocketAddr};
 use std::time::Instant;
 
 use drover_proto::v1::{ControllerSecondIp, DrainPhase, Host, WitnessRef};
+use drover_state::terms::SET_SIZE_MAX;
 use drover_state::{State, drain_phase};
-use drover_witness::WITNESSES_MAX;
 
 use super::choice::{DOMAIN_KEYS, Machine, Rank, identity};
 use crate::api::memory::witnesses::Observations;
@@ -61,7 +61,7 @@ pub(super) fn beside_controllers<'a>(situation: &Situation<'a>) -> Vec<Machine<'
     let mut machines: Vec<Machine<'a>> = by_name.into_values().collect();
     machines.sort_by_key(|machine| (!machine.is_usable, current(&machine.witness.name).is_none()));
     let odd_count = machines.len().saturating_sub(1) | 1;
-    machines.truncate(odd_count.min(WITNESSES_MAX));
+    machines.truncate(odd_count.min(SET_SIZE_MAX));
     machines.sort_by(|a, b| a.witness.name.cmp(&b.witness.name));
     machines
 }

@@ -29,6 +29,7 @@ use tokio::time::timeout;
 use self::candidates::Situation;
 use self::selection::{Selection, Step};
 use self::terms::TermChanges;
+use super::lease_watch::relay_of;
 use super::{Clock, Reconciler, starts};
 use crate::api::memory::leader_memory::LeaderMemory;
 use crate::consensus::{Consensus, Peer};
@@ -87,7 +88,12 @@ impl Witnesses {
                 witnesses.push(witness);
             }
         }
-        self.links.keep_only(witnesses.iter().copied());
+        let controllers = self.consensus.peers();
+        let relays: Vec<WitnessRef> = witnesses
+            .iter()
+            .filter_map(|witness| relay_of(witness, &controllers))
+            .collect();
+        self.links.keep_only(witnesses.iter().copied().chain(&relays));
         self.memory.witnesses.keep_probes(&witnesses);
         let limit = probe_timeout(lease(state));
         for witness in witnesses {

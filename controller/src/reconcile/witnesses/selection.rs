@@ -81,17 +81,16 @@ impl Selection {
             ));
         }
         self.time_outages(situation);
-        if state.recovery().is_some() || state.shutdown().is_some() || state.grace_period().is_some() {
-            return keep(
-                "no witnesses are chosen during a restore, a cluster shutdown or a grace period".to_owned(),
-            );
-        }
         let (current, (mode, machines)) = (state.witnesses(), self.machines(situation));
         let is_fixed = mode != WitnessMode::Hosts;
         let wanted = match is_fixed {
             true => machines.iter().map(|machine| machine.witness.clone()).collect(),
             false => choose(current, &machines),
         };
+        if state.recovery().is_some() || state.shutdown().is_some() || state.grace_period().is_some() {
+            let why = "witnesses do not change during a restore, a cluster shutdown or a grace period";
+            return Step::Keep((current.is_empty() || wanted != current).then(|| why.to_owned()));
+        }
         if !current.is_empty() {
             let lacks_majority = current.len() - self.outages.len() < majority(current.len());
             let is_outdated = mode == WitnessMode::Controllers

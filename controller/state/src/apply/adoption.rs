@@ -44,7 +44,9 @@ impl Tx<'_> {
             return self.register_host(spec);
         }
         let terms = match &report.runs {
-            Some(runs) if self.state.feature_level >= WITNESSES => checked_terms(&runs.terms)?,
+            Some(runs) if self.state.feature_level >= WITNESSES => {
+                checked_terms(&runs.terms, self.state.witnesses_max())?
+            }
             _ => Vec::new(),
         };
         // Runs of an earlier boot are over. A new host stays down until its report is complete.

@@ -8,8 +8,8 @@ use std::collections::BTreeSet;
 use drover_proto::ApiError;
 use drover_proto::v1::{KeeperTerms, WitnessRef};
 
-use crate::fields::{self, invalid};
-use crate::hosts::terms::{WITNESSES_MAX, check_addrs};
+use crate::fields::{self, check_size, invalid};
+use crate::hosts::terms::check_addrs;
 
 const FIELD: &str = "runs.terms";
 /// Maximum sets of terms in a report: the keeper's current set, plus offers from a few restored clusters.
@@ -20,22 +20,21 @@ const TIME_MS_MAX: u64 = 3_600_000;
 const NUMBER_MAX: u64 = u64::MAX - (1 << 32);
 
 /// Validates the reported terms, and returns them oldest first and without duplicates.
-pub(super) fn checked_terms(reported: &[KeeperTerms]) -> Result<Vec<KeeperTerms>, ApiError> {
-    if reported.len() > TERMS_MAX {
-        let message = format!(
-            "{FIELD} has {} entries, at most {TERMS_MAX} are allowed",
-            reported.len()
-        );
-        return Err(invalid(FIELD, message));
-    }
-    reported.iter().try_for_each(check_terms)?;
+pub(super) fn checked_terms(
+    reported: &[KeeperTerms],
+    witnesses_max: usize,
+) -> Result<Vec<KeeperTerms>, ApiError> {
+    check_size(FIELD, reported.len(), "entries", TERMS_MAX)?;
+    reported
+        .iter()
+        .try_for_each(|terms| check_terms(terms, witnesses_max))?;
     let mut terms = reported.to_vec();
     terms.sort_by_key(|terms| terms.number);
     terms.dedup();
     Ok(terms)
 }
 
-fn check_terms(terms: &KeeperTerms) -> Result<(), ApiError> {
+fn check_terms(terms: &KeeperTerms, witnesses_max: usize) -> Result<(), ApiError> {
     let bounded = [
         ("number", terms.number, NUMBER_MAX),
         ("lease_ms", terms.lease_ms, TIME_MS_MAX),
@@ -43,7 +42,7 @@ fn check_terms(terms: &KeeperTerms) -> Result<(), ApiError> {
         (
             "the number of witnesses",
             terms.witnesses.len() as u64,
-            WITNESSES_MAX as u64,
+            witnesses_max as u64,
         ),
     ];
     if let Some((what, value, max)) = bounded.into_iter().find(|(_, value, max)| value > max) {

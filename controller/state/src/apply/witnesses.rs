@@ -19,9 +19,13 @@ impl Tx<'_> {
             is_default,
         }: &SetWitnesses,
     ) -> Applied {
-        let (sizes, expected): (&[usize], _) = match self.state.feature_level >= WITNESS_CHOICE {
-            true => (&[0, 1, 3, 5], "0, 1, 3 or 5"),
-            false => (&[0, 3, 5], "0, 3 or 5"),
+        let (size, max) = (witnesses.len(), self.state.witnesses_max());
+        let (has_valid_size, expected) = match self.state.feature_level >= WITNESS_CHOICE {
+            true => (
+                size == 0 || (size % 2 == 1 && size <= max),
+                format!("0 or an odd number of up to {max}"),
+            ),
+            false => ([0, 3, 5].contains(&size), "0, 3 or 5".to_owned()),
         };
         let mut distinct = BTreeSet::new();
         for witness in witnesses {
@@ -29,10 +33,9 @@ impl Tx<'_> {
             check_addrs("witnesses.addrs", &witness.addrs)?;
             distinct.insert((witness.is_controller, &witness.name));
         }
-        if distinct.len() != witnesses.len() || !sizes.contains(&witnesses.len()) {
+        if distinct.len() != size || !has_valid_size {
             let message = format!(
-                "witnesses has {} entries for {} machines, expected {expected} different ones",
-                witnesses.len(),
+                "witnesses has {size} entries for {} machines, expected {expected} different ones",
                 distinct.len()
             );
             return Err(invalid("witnesses", message));

@@ -12,12 +12,15 @@ use std::net::SocketAddr;
 use drover_proto::ApiError;
 use drover_proto::v1::{Host, KeeperTerms, Vm, WitnessRef};
 
-use crate::fields::{invalid, quoted};
+use crate::fields::{check_size, invalid, quoted};
 use crate::hosts::host_name;
+use crate::levels::WITNESS_CHOICE;
 use crate::state::{State, specs_of};
 
-/// Maximum number of witnesses of a host.
-pub(crate) const WITNESSES_MAX: usize = 5;
+/// Maximum number of witnesses of a host. Enough for the 16 controllers that an agent's configuration can list.
+pub const SET_SIZE_MAX: usize = 15;
+/// The same limit below [`WITNESS_CHOICE`].
+const SET_SIZE_MAX_OLDER: usize = 5;
 /// Maximum number of addresses of a witness: one for each link.
 const ADDRS_MAX: usize = 2;
 /// Maximum length of an address, in bytes. The longest IPv6 address fits, with its scope and port.
@@ -29,6 +32,14 @@ impl State {
     /// The chosen witnesses. If empty, new keeper terms do not extend leases.
     pub fn witnesses(&self) -> &[WitnessRef] {
         &self.witnesses
+    }
+
+    /// Maximum number of witnesses of a host at the current feature level.
+    pub(crate) fn witnesses_max(&self) -> usize {
+        match self.feature_level >= WITNESS_CHOICE {
+            true => SET_SIZE_MAX,
+            false => SET_SIZE_MAX_OLDER,
+        }
     }
 
     /// How long the host must be silent to both the leader and the witnesses before it is declared down, in ms.
@@ -93,13 +104,7 @@ pub fn extension_ms(terms: &KeeperTerms) -> u64 {
 
 /// Checks the addresses of a witness.
 pub(crate) fn check_addrs(field: &str, addrs: &[String]) -> Result<(), ApiError> {
-    if addrs.len() > ADDRS_MAX {
-        let message = format!(
-            "{field} has {} addresses, at most {ADDRS_MAX} are allowed",
-            addrs.len()
-        );
-        return Err(invalid(field, message));
-    }
+    check_size(field, addrs.len(), "addresses", ADDRS_MAX)?;
     let is_invalid = |addr: &&String| addr.len() > ADDR_BYTES_MAX || addr.parse::<SocketAddr>().is_err();
     match addrs.iter().find(is_invalid) {
         Some(addr) => Err(invalid(

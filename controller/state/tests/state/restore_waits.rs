@@ -476,3 +476,22 @@ fn a_report_with_invalid_terms_is_refused() {
         assert_eq!(c.fault(report).field, "runs.terms");
     }
 }
+
+#[test]
+fn reported_terms_may_have_up_to_fifteen_witnesses() {
+    let old = cluster();
+    let mut c = restored(&old.state, &old);
+    let witness = |number: usize| WitnessRef {
+        name: format!("c{number}"),
+        ..terms(1).witnesses.remove(0)
+    };
+    let with_witnesses = |count: usize| {
+        changed_report("host1", &old.state, |runs| {
+            runs.terms = vec![terms(1)];
+            runs.terms[0].witnesses = (0..count).map(witness).collect();
+        })
+    };
+    assert_eq!(c.fault(with_witnesses(16)).field, "runs.terms");
+    c.ok(with_witnesses(15));
+    assert_eq!(c.state.host("host1").unwrap().terms[0].witnesses.len(), 15);
+}

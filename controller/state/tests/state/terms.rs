@@ -171,7 +171,7 @@ fn host_timeout_accounts_for_previous_lease_and_nbd_volumes() {
 #[test]
 fn invalid_witnesses_and_addresses_are_refused() {
     let mut c = cluster();
-    for names in ["ab", "abb", "abcdefg"] {
+    for names in ["ab", "abb", "abcdef", "abcdefghijklmnopq"] {
         assert_eq!(c.refused(choose(names)), Code::InvalidArgument);
     }
     for witness_addrs in [vec!["host1:7102".to_owned()], vec!["127.0.0.1:1".to_owned(); 3]] {
@@ -218,4 +218,15 @@ fn a_choice_of_witnesses_is_validated_and_stored() {
         State::decode(&c.state.encode()).unwrap().witness_choice().hosts,
         ["host1"]
     );
+}
+
+#[test]
+fn seven_witnesses_need_feature_level_4() {
+    let mut c = crate::recovery::formed_at_level("prod", 1_000, 3);
+    assert_eq!(c.refused(choose("abcdefg")), Code::InvalidArgument);
+    c.ok(Kind::RaiseFeatureLevel(RaiseFeatureLevel { level: 4 }));
+    c.ok(choose("abcdefg"));
+    for names in ["abcdef", "abcdefghijklmnopq"] {
+        assert_eq!(c.refused(choose(names)), Code::InvalidArgument);
+    }
 }

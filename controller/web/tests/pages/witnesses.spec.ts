@@ -97,3 +97,9 @@ test("several hosts are confirmed off together, also after a refusal", async ({ 
   await submit(page, "Confirm 1 host");
   expect(confirmed).toEqual(["host2", "host3", "host1"]);
 });
+
+test("a drained host that failovers need has a warning", async ({ page }) => {
+  await serve(page, admin, clusterWith({ blocks_failover: ["host3"] }));
+  await page.goto("/maintenance/host3");
+  await expect(page.getByText("No VM can fail over while host3 is off.")).toBeVisible();
+});

@@ -13,6 +13,9 @@ use crate::commands::migrate::policy::{POLICY_OPTIONS, PolicyChangeArgs};
 use crate::failure::{CliError, Exit, Result};
 use crate::units::{parse_duration, to_ms};
 
+/// The range of `--fence-after` that controllers accept, in ms.
+const FENCE_AFTER_MS: std::ops::RangeInclusive<u64> = 10_000..=86_400_000;
+
 /// The options that change a setting, apart from the migration policy.
 const SETTING_OPTIONS: [&str; 6] = [
     "lease",
@@ -132,7 +135,10 @@ fn parse_delay(text: &str) -> std::result::Result<Duration, String> {
 fn parse_fence_after(text: &str) -> std::result::Result<Duration, String> {
     match text {
         "off" => Ok(Duration::ZERO),
-        _ => parse_duration(text).map_err(|_| "expected a duration from 10s to 24h, or off".to_owned()),
+        _ => parse_duration(text)
+            .ok()
+            .filter(|after| FENCE_AFTER_MS.contains(&to_ms(*after)))
+            .ok_or_else(|| "expected a duration from 10s to 24h, or off".to_owned()),
     }
 }
 

@@ -11,8 +11,8 @@ use drover_views::requests::Drain;
 use drover_views::units::millis;
 use drover_views::{BytesView, DrainPlanView, DrainView, HostView, OnStuck, ReasonView};
 
-use super::drain_delays;
 use super::unused_data::UnusedData;
+use super::{drain_delays, failover_risk};
 use crate::commands::Session;
 use crate::failure::{CliError, Exit, Result};
 use crate::units::{parse_duration, to_ms};
@@ -116,6 +116,7 @@ pub async fn drain(session: &Session, args: DrainArgs) -> Result<()> {
         answer => answer?,
     };
     if no_wait {
+        failover_risk::warn_before_reboot(session, &name).await;
         let sentence = format!("draining {name}; `ctl host drain {name}` shows the progress");
         return session.out.done(&HostView::from(host), &sentence);
     }
@@ -127,6 +128,7 @@ pub async fn drain(session: &Session, args: DrainArgs) -> Result<()> {
     let restore = format!("`ctl host restore {name}` migrates its VMs back");
     let unused = UnusedData::scan(session, &name).await;
     unused.warn(moves_data(&host));
+    failover_risk::warn_before_reboot(session, &name).await;
     let sentence = match data {
         "" if !unused.found.is_empty() => format!(
             "{name} runs no VMs, safe to reboot, but it still has data without a volume; to keep that when the host is removed, adopt it and run `ctl host drain {name} --with-data`; {restore}"
@@ -308,6 +310,7 @@ async fn show_plan(session: &Session, name: &str, with_data: bool) -> Result<()>
     let request = drain.request(name.to_owned());
     let plan = DrainPlanView::from(session.client.ask::<rpc::PlanDrain>(request).await?);
     UnusedData::scan(session, name).await.warn(with_data);
+    failover_risk::warn_before_reboot(session, name).await;
     if session.out.json() {
         return session.out.stream(&plan, "");
     }

@@ -4,6 +4,7 @@ pub mod check;
 pub mod confirm_off;
 pub mod drain;
 mod drain_delays;
+mod failover_risk;
 pub mod fence;
 mod unused_data;
 
@@ -222,6 +223,7 @@ async fn remove(session: &Session, args: RemoveHostArgs) -> Result<()> {
         false => UnusedData::scan(session, name).await,
     };
     unused.warn(!args.abandon_data);
+    failover_risk::warn_before_removal(session, name).await;
     let host = session.client.ask::<rpc::RemoveHost>(request).await?;
     let sentence = if args.keep_record {
         format!(

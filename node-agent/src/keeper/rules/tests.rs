@@ -98,17 +98,17 @@ fn run(vm: &str) -> KeptRun {
     }
 }
 
-fn with_five_witnesses(vmm: VmmInfo) -> Rules {
-    let (mut rules, mut five) = (keeper_of(&[vmm]), request(2, START));
-    five.terms.as_mut().unwrap().witnesses = (0..5).map(witness).collect();
-    configure(&mut rules, &five);
+fn with_witnesses(witnesses: Vec<WitnessRef>, vmm: VmmInfo) -> Rules {
+    let (mut rules, mut changed) = (keeper_of(&[vmm]), request(2, START));
+    changed.terms.as_mut().unwrap().witnesses = witnesses;
+    configure(&mut rules, &changed);
     rules
 }
 
 #[test]
 fn all_witnesses_are_called_when_the_lease_is_at_risk() {
     for (unreached, began_ms, expected) in [(None, 1_000, 3), (None, 1_001, 5), (Some(4), 600, 5)] {
-        let mut rules = with_five_witnesses(leased());
+        let mut rules = with_witnesses((0..5).map(witness).collect(), leased());
         rules.probed(
             0,
             unreached.into_iter().flat_map(|at| witness(at).addrs).collect(),
@@ -121,7 +121,7 @@ fn all_witnesses_are_called_when_the_lease_is_at_risk() {
 
 #[test]
 fn rounds_rotate_three_of_five_witnesses_and_call_all_after_a_failure() {
-    let mut rules = with_five_witnesses(unleased());
+    let mut rules = with_witnesses((0..5).map(witness).collect(), unleased());
     let mut now_ms = START;
     let mut called_at_once = |has_heard| {
         now_ms += LEASE_MS;
@@ -137,6 +137,22 @@ fn rounds_rotate_three_of_five_witnesses_and_call_all_after_a_failure() {
     };
     let called = [true, true, false, true, true].map(&mut called_at_once);
     assert_eq!(called, ["012", "340", "123", "40123", "234"]);
+}
+
+#[test]
+fn rounds_rotate_four_of_seven_witnesses() {
+    let mut rules = with_witnesses((0..7).map(witness).collect(), unleased());
+    for (leases, expected) in [(1, "0123"), (2, "4560")] {
+        let now_ns = (START + leases * LEASE_MS) * MS;
+        let calls = rules.begin_round(now_ns).unwrap();
+        let (round, mut digits) = (calls.round, String::new());
+        for (witness, _) in calls.with_delays().filter(|(_, delay)| delay.is_zero()) {
+            assert!(rules.is_open(round));
+            rules.answered(round, &witness, true, now_ns);
+            digits += witness.name.trim_start_matches("host");
+        }
+        assert_eq!((digits.as_str(), rules.is_open(round)), (expected, false));
+    }
 }
 
 #[test]

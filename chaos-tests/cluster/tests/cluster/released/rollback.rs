@@ -14,23 +14,6 @@ fn set_feature_level(cluster: &Cluster, value: &str) {
     assert!(output.status.success(), "{output:?}");
 }
 
-/// Replaces each controller's program. After each, `work` writes enough entries for snapshots.
-fn install(cluster: &mut Cluster, programs: &Path, mut work: impl FnMut(&Cluster)) {
-    cluster.use_programs(programs);
-    for controller in 0..CONTROLLERS {
-        cluster.kill_controller(controller);
-        cluster.start_controller(controller);
-        await_some("the controller to answer", || {
-            cluster
-                .client
-                .cluster_at(controller)
-                .map_err(|fault| fault.to_string())
-        });
-        cluster.await_ready();
-        work(cluster);
-    }
-}
-
 /// Fails unless all controllers support the newest level, and the cluster stays at the released one.
 fn assert_held(cluster: &Cluster) {
     let status = await_some("all controllers to report their level", || {
@@ -87,7 +70,7 @@ fn controllers_without_hosts_keep_their_state_through_a_rollback() {
     };
     create_networks(&cluster);
     for programs in [&own, &released, &own] {
-        install(&mut cluster, programs, &mut create_networks);
+        install_controllers(&mut cluster, programs, CONTROLLERS, &mut create_networks);
     }
     assert_held(&cluster);
     set_feature_level(&cluster, "auto");
@@ -108,7 +91,7 @@ fn controllers_are_rolled_back_while_the_feature_level_is_held() {
     }
     let mut migrate = |cluster: &Cluster| move_on(cluster, std::slice::from_mut(&mut console));
 
-    install(&mut cluster, &own, &mut migrate);
+    install_controllers(&mut cluster, &own, CONTROLLERS, &mut migrate);
     for host in 0..HOSTS {
         cluster.kill_agent(host);
         cluster.start_agent(host);
@@ -120,10 +103,10 @@ fn controllers_are_rolled_back_while_the_feature_level_is_held() {
     assert_held(&cluster);
     assert_newer_commands_are_refused(&cluster);
 
-    install(&mut cluster, &released, &mut migrate);
+    install_controllers(&mut cluster, &released, CONTROLLERS, &mut migrate);
     cluster.await_runs_exactly_once(OTHER);
 
-    install(&mut cluster, &own, &mut migrate);
+    install_controllers(&mut cluster, &own, CONTROLLERS, &mut migrate);
     assert_held(&cluster);
     assert_newer_commands_are_refused(&cluster);
     set_feature_level(&cluster, "auto");

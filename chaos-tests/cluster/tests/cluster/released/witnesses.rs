@@ -11,18 +11,7 @@ const LAST: usize = HOSTS - 1;
 
 /// Restarts the cluster's `count` controllers in turn with this version.
 pub(super) fn upgrade_controllers(cluster: &mut Cluster, count: usize) {
-    cluster.use_programs(&programs().1);
-    for controller in 0..count {
-        cluster.kill_controller(controller);
-        cluster.start_controller(controller);
-        await_some("the controller to answer", || {
-            cluster
-                .client
-                .cluster_at(controller)
-                .map_err(|fault| fault.to_string())
-        });
-        cluster.await_ready();
-    }
+    install_controllers(cluster, &programs().1, count, |_| {});
     await_newest_level(&cluster.client);
 }
 

@@ -2,7 +2,8 @@
 
 use drover_proto::v1::command::Kind;
 use drover_proto::v1::{
-    ControllerSecondIp, KeeperReport, RaiseFeatureLevel, UpdateSettingsRequest, WitnessChoice,
+    ControllerSecondIp, KeeperReport, RaiseFeatureLevel, ShutdownClusterRequest, UpdateSettingsRequest,
+    WitnessChoice,
 };
 use drover_state::State;
 use drover_state::levels::WITNESS_CHOICE;
@@ -241,7 +242,7 @@ impl Leader {
 
 #[test]
 fn every_majority_of_controllers_has_a_majority_of_the_default_witnesses() {
-    for controllers in 1..=6 {
+    for controllers in 1..=16 {
         let names = Leader::new(7).upgraded(controllers).settle(0);
         for alive in (0..1_u32 << controllers).filter(|alive| u64::from(alive.count_ones()) * 2 > controllers)
         {
@@ -331,4 +332,23 @@ fn working_witnesses_stay_while_the_chosen_ones_are_unreachable() {
     leader.choose(WitnessMode::Controllers, &[]);
     leader.survey(1, 3, &["10.0.1.1:7103"]);
     assert!((1..300).all(|second| !matches!(leader.step(second), Step::Activate(_))));
+}
+
+#[test]
+fn a_mode_that_is_set_during_a_cluster_shutdown_waits_with_a_reason() {
+    let mut leader = Leader::new(3).upgraded(3);
+    leader.settle(0);
+    apply(
+        &mut leader.state,
+        Kind::ShutdownCluster(ShutdownClusterRequest::default()),
+    );
+    assert_eq!(leader.step(1), Step::Keep(None));
+    for mode in [WitnessMode::Hosts, WitnessMode::None] {
+        leader.choose(mode, &[]);
+        let step = leader.step(2);
+        assert!(
+            matches!(&step, Step::Keep(Some(why)) if why.contains("cluster shutdown")),
+            "{step:?}"
+        );
+    }
 }

@@ -1,5 +1,7 @@
 import { actOnHost } from "../../api/host-actions";
+import { useLive } from "../../api/live";
 import { forbidden } from "../../api/session";
+import { clusterStatus } from "../../api/sources";
 import type { Host } from "../../api/types";
 import { counted } from "../../lib/format";
 import { callerName } from "../../lib/words";
@@ -12,6 +14,7 @@ import { RestoreButtons } from "./restore";
 export function RebootStep({ host }: { host: Host }) {
   const { name, cordon, drain, state } = host;
   const moved = drain?.vms.length ?? 0;
+  const blocksFailover = useLive(clusterStatus).value?.availability?.blocks_failover.includes(name);
   const moving = useAction();
   const moveData = () => moving.run(() => actOnHost(name, "drain", { with_data: true }));
   const data = drain?.remaining_data ?? null;
@@ -32,6 +35,11 @@ export function RebootStep({ host }: { host: Host }) {
         )}
         . {state === "up" ? "When you have finished, restore it." : "Once it is up again, restore it."}
       </p>
+      {blocksFailover && (
+        <p>
+          <strong>No VM can fail over while {name} is off.</strong> The overview shows the remedy.
+        </p>
+      )}
       {moved > 0 && <p class="muted">{counted(moved, "VM")} can migrate back.</p>}
       {data !== null && <p>It still has {data}. Move this data before you remove or reinstall the host.</p>}
       <div class="row">
