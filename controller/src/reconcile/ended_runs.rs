@@ -6,36 +6,39 @@
 //! ```
 //!
 //! A keeper extends only the runs that it has named in its call, so the proof in `silences` holds for each run alone.
+//!
+//! Queries begin as soon as a host is silent. It may be declared down without ever being unreachable, and a guest that has
+//! powered itself off must not fail over then.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 use drover_proto::v1::{
-    ExitedRun, KeeperTerms, QuerySilenceRequest, ReportVmRequest, RunId, RunSilences, VmState, WitnessRef,
+    ExitedRun, QuerySilenceRequest, ReportVmRequest, RunId, RunSilences, VmState, WitnessRef,
 };
 use drover_proto::{ApiError, Code};
-use drover_state::fencing::may_end_expired_run;
+use drover_state::fencing::runs_to_end;
 use drover_state::levels::WITNESS_CHOICE;
 use drover_state::{State, epoch_of, occupies};
 use drover_witness::{majority, run_silence};
 
-use super::silences::{QUERY_TIMEOUT, Query, RESOLUTION, Suspect};
+use super::silences::{Premises, QUERY_TIMEOUT, Query, RESOLUTION, Suspect};
 
 /// Minimum time between two queries about one host.
 const QUERY_INTERVAL: Duration = Duration::from_secs(1);
 /// Most hosts that are queried in one interval. Further hosts take turns.
 const HOSTS_AT_ONCE_MAX: usize = 32;
 
-/// The latest query about each unreachable host that has runs.
+/// The latest query about each silent host that has runs.
 #[derive(Default)]
 pub(super) struct EndedRuns {
     rounds: BTreeMap<String, Round>,
 }
 
 struct Round {
-    received: Instant,
-    timeout: Duration,
-    terms: Vec<KeeperTerms>,
+    premises: Premises,
+    /// Whether the host is silent, but not yet recorded as unreachable.
+    is_reachable: bool,
     /// When the query was sent; `None` before the first one.
     sent: Option<Instant>,
     answers: Vec<Answer>,
@@ -71,17 +74,16 @@ impl EndedRuns {
             return;
         }
         for suspect in suspects {
-            if state.host_is_reachable(suspect.name) || !state.vms_on(suspect.name).any(occupies) {
+            if !state.vms_on(suspect.name).any(occupies) {
                 continue;
             }
-            let same = earlier.remove(suspect.name).filter(|round| {
-                (round.received, round.timeout) == (suspect.received, suspect.timeout)
-                    && round.terms == suspect.terms
-            });
+            let is_reachable = state.host_is_reachable(suspect.name);
+            let same = earlier
+                .remove(suspect.name)
+                .filter(|round| round.premises.hold_for(suspect) && round.is_reachable == is_reachable);
             let round = same.unwrap_or_else(|| Round {
-                received: suspect.received,
-                timeout: suspect.timeout,
-                terms: suspect.terms.to_vec(),
+                premises: Premises::of(suspect),
+                is_reachable,
                 sent: None,
                 answers: Vec::new(),
                 has_news: false,
@@ -114,6 +116,7 @@ impl EndedRuns {
             (round.sent, round.answers, round.has_expired_runs) = (Some(now), Vec::new(), false);
             queries.extend(
                 round
+                    .premises
                     .terms
                     .iter()
                     .flat_map(|terms| &terms.witnesses)
@@ -138,7 +141,7 @@ impl EndedRuns {
             round.answers.push(Answer {
                 witness: query.witness.clone(),
                 silences,
-                silence_needed: query.silence_needed(round.timeout, now),
+                silence_needed: query.silence_needed(round.premises.timeout, now),
             });
         }
     }
@@ -168,23 +171,25 @@ impl Round {
             };
             let is_silent = |answer: &Answer| run_silence(&answer.silences, &run) >= answer.silence_needed;
             if let Some(exit) = self.exits().find(|exit| exit.run.as_ref() == Some(&run)) {
-                exited.push(exit_report(host, run, exit.powered_off));
-            } else if self.has_majorities(is_silent) && may_end_expired_run(state, vm) {
+                if exit.powered_off || !self.is_reachable {
+                    exited.push(exit_report(host, run, exit.powered_off));
+                }
+            } else if self.has_majorities(is_silent) {
                 expired.push(run);
             }
         }
         Verdict {
             host: host.to_owned(),
-            received: self.received,
+            received: self.premises.received,
             exited,
-            expired,
+            expired: runs_to_end(state, host, &expired),
         }
     }
 
     /// The exits that the keeper has named since the leader last heard the host. Older calls may be from before a restore.
     fn exits(&self) -> impl Iterator<Item = &ExitedRun> {
         let unheard = self.sent.map_or(Duration::ZERO, |sent| {
-            sent.saturating_duration_since(self.received)
+            sent.saturating_duration_since(self.premises.received)
         });
         let silences = self.answers.iter().map(|answer| &answer.silences);
         let recent =
@@ -201,7 +206,7 @@ impl Round {
                 .iter()
                 .any(|answer| answer.witness == **witness && counts(answer))
         };
-        let mut sets = self.terms.iter().map(|terms| &terms.witnesses);
+        let mut sets = self.premises.terms.iter().map(|terms| &terms.witnesses);
         sets.all(|set| set.is_empty() || set.iter().filter(agrees).count() >= majority(set.len()))
     }
 }

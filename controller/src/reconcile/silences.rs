@@ -38,6 +38,27 @@ pub(super) struct Suspect<'a> {
     pub(super) is_fenced: bool,
 }
 
+/// The facts about a [`Suspect`] under which witnesses were asked. Their answers are void once one of these changes.
+pub(super) struct Premises {
+    pub(super) received: Instant,
+    pub(super) timeout: Duration,
+    pub(super) terms: Vec<KeeperTerms>,
+}
+
+impl Premises {
+    pub(super) fn of(suspect: &Suspect<'_>) -> Self {
+        Self {
+            received: suspect.received,
+            timeout: suspect.timeout,
+            terms: suspect.terms.to_vec(),
+        }
+    }
+
+    pub(super) fn hold_for(&self, suspect: &Suspect<'_>) -> bool {
+        (self.received, self.timeout) == (suspect.received, suspect.timeout) && self.terms == suspect.terms
+    }
+}
+
 /// A call to one witness.
 #[derive(Clone, Debug)]
 pub(super) struct Query {
@@ -76,9 +97,7 @@ pub(super) struct Inquiry {
 }
 
 struct Case {
-    received: Instant,
-    timeout: Duration,
-    terms: Vec<KeeperTerms>,
+    premises: Premises,
     is_fenced: bool,
     opened: Instant,
     /// For each query in flight, the witnesses that have not heard from the host within its timeout.
@@ -96,10 +115,9 @@ impl Inquiry {
         self.excuse_own_delay(now);
         let mut earlier = std::mem::take(&mut self.cases);
         for suspect in suspects {
-            let same = earlier.remove(suspect.name).filter(|case| {
-                (case.received, case.timeout) == (suspect.received, suspect.timeout)
-                    && case.terms == suspect.terms
-            });
+            let same = earlier
+                .remove(suspect.name)
+                .filter(|case| case.premises.hold_for(suspect));
             let mut case = same.unwrap_or_else(|| Case::open(suspect, now));
             if case.opened == now || (suspect.is_fenced && !case.is_fenced) {
                 self.query_by(now);
@@ -160,7 +178,7 @@ impl Inquiry {
             for Query { request, .. } in queries.iter_mut().filter(own) {
                 request.hosts.push(host.clone());
                 if case.is_fenced {
-                    let fence = case.timeout + QUERY_INTERVAL_MAX + QUERY_TIMEOUT;
+                    let fence = case.premises.timeout + QUERY_INTERVAL_MAX + QUERY_TIMEOUT;
                     request.fenced.push(host.clone());
                     request.fence_ms = request
                         .fence_ms
@@ -192,7 +210,7 @@ impl Inquiry {
     pub(super) fn is_lost(&self, host: &str, received: Instant) -> bool {
         let case = self.cases.get(host);
         case.is_some_and(|case| {
-            case.is_lost && (case.received == received || seeded_bug("own-grants-ignored"))
+            case.is_lost && (case.premises.received == received || seeded_bug("own-grants-ignored"))
         })
     }
 
@@ -210,8 +228,9 @@ impl Inquiry {
         let case = self.cases.get(host).filter(|case| !case.is_lost)?;
         // Only contact after the leader's timeout expired shows that the host is still alive.
         let is_alive = |heard: Instant| {
-            let is_recent = now.saturating_duration_since(heard) <= case.timeout / 2 + QUERY_INTERVAL_MAX;
-            heard > case.received + case.timeout && is_recent
+            let is_recent =
+                now.saturating_duration_since(heard) <= case.premises.timeout / 2 + QUERY_INTERVAL_MAX;
+            heard > case.premises.received + case.premises.timeout && is_recent
         };
         if case.heard.is_some_and(is_alive) {
             return Some(Obstacle::Heard);
@@ -223,9 +242,7 @@ impl Inquiry {
 impl Case {
     fn open(suspect: &Suspect<'_>, now: Instant) -> Self {
         Self {
-            received: suspect.received,
-            timeout: suspect.timeout,
-            terms: suspect.terms.to_vec(),
+            premises: Premises::of(suspect),
             is_fenced: false,
             opened: now,
             silent: BTreeMap::new(),
@@ -237,7 +254,7 @@ impl Case {
 
     /// The sets of witnesses that can extend the host's leases.
     fn sets(&self) -> impl Iterator<Item = &[WitnessRef]> {
-        let sets = self.terms.iter().map(|terms| terms.witnesses.as_slice());
+        let sets = self.premises.terms.iter().map(|terms| terms.witnesses.as_slice());
         sets.filter(|set| !set.is_empty())
     }
 
@@ -254,14 +271,16 @@ impl Case {
         if was_heard {
             self.heard = self.heard.max(query.sent.checked_sub(silence + RESOLUTION));
         }
-        let lacking = query.silence_needed(self.timeout, now).saturating_sub(silence);
+        let lacking = query
+            .silence_needed(self.premises.timeout, now)
+            .saturating_sub(silence);
         if !lacking.is_zero() {
             let due = now + lacking + RESOLUTION;
             // A witness that restarts again and again must not postpone the alert forever.
             let expected = if was_heard {
                 due
             } else {
-                due.min(self.opened + self.timeout)
+                due.min(self.opened + self.premises.timeout)
             };
             self.expected = self.expected.max(expected);
             return Some(due);

@@ -1,8 +1,9 @@
 //! Rules for a cluster with permanent faults: it must bring its VMs back in time, without a repair.
 //!
 //! A deadline applies while a quorum exists and a healthy host has room and the VM's local pools. Its clock stops during the
-//! waits that the manual describes: the grace period after a mass loss, fencing by a BMC, and a configured start delay. A hung
-//! VMM that holds a lock must be fenced too, which its agent does by killing it.
+//! waits that the manual describes: the grace period after a mass loss, fencing by a BMC, a configured start delay, and the
+//! restart backoff after a keeper has reported an exit. A hung VMM that holds a lock must be fenced too, which its agent
+//! does by killing it.
 //!
 //! A guest that still runs needs no failover, unless its host is to be fenced. With [default settings](super::defaults), the
 //! deadline counts from when the guest stopped, at the latest. Otherwise it counts from when a majority of each of the host's
@@ -13,7 +14,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use drover_proto::Code;
-use drover_proto::v1::{MigrationPhase, PlacementRuleKind, Vm, VmState};
+use drover_proto::v1::{BmcIdentity, MigrationPhase, PlacementRuleKind, Vm, VmState};
 use drover_state::levels::{EVACUATIONS, SELECTIVE_FENCING, WITNESS_CHOICE};
 use drover_state::{State, epoch_of, host_of, is_permanent, occupies};
 use tokio::time::sleep;
@@ -249,7 +250,8 @@ impl Scene<'_> {
     fn has_bmc(&self, server: &Server) -> bool {
         self.state
             .host(server.name)
-            .is_some_and(|host| host.bmc.is_some())
+            .and_then(|host| host.bmc.as_ref())
+            .is_some_and(|bmc| bmc.identity() != BmcIdentity::Mismatch)
     }
 
     /// For how long the cluster has been able to give the VM's run up; forever if its host is not lost. `None`: the run
@@ -267,7 +269,9 @@ impl Scene<'_> {
             .any(|vmm| vmm.machine == server.machine && vmm.expired_for.is_none());
         let own = self.vmm_of(vm);
         // Only a power cut keeps a living VMM from completing a write, and that would end the host's other guests.
-        let needs_power_cut = own.is_some() && writes(vm) && self.has_bmc(server);
+        // The leader cannot tell a run that never had a VMM from one whose start was not reported.
+        let may_have_vmm = own.is_some() || matches!(vm.state(), VmState::Starting | VmState::Stopping);
+        let needs_power_cut = may_have_vmm && writes(vm) && self.has_bmc(server);
         let needs_whole_host = needs_power_cut || self.state.feature_level() < WITNESS_CHOICE;
         if own.is_some_and(|vmm| vmm.runs) || (has_guests && needs_whole_host) {
             let is_kept = self.age > self.timeout_of(server.name) && !self.is_to_be_fenced(server);
@@ -340,24 +344,35 @@ impl Scene<'_> {
                 .any(|server| fit(state, &group, server, &[]))
     }
 
+    /// Whether the VM's VMM has exited on a lost host, and its restart is scheduled.
+    fn backs_off(&self, vm: &Vm) -> bool {
+        vm.next_start_ms != 0
+            && has_reason(vm, Code::VmmDied)
+            && cluster()
+                .server(host_of(vm))
+                .is_some_and(|server| self.is_lost(server))
+    }
+
     fn must_wait(&self, vm: &Vm) -> bool {
         // No simulated storage fences a writer.
         let needs_fencing = writes(vm) || self.state.feature_level() < SELECTIVE_FENCING;
         self.state.grace_period().is_some()
+            || self.backs_off(vm)
             || (needs_fencing && is_being_fenced(self.state, vm))
             || (self.state.settings().start_delay_ms > 0 && has_reason(vm, Code::StartOrder))
     }
 
     /// Whether a lost VM of a higher priority must wait, and it or the VMs behind it may need the VM's room.
     fn must_yield(&self, vm: &Vm) -> bool {
+        let is_delayed = |other: &Vm| is_being_fenced(self.state, other) || self.backs_off(other);
         let is_ahead = |other: &&Vm| {
             let waits = matches!(other.state(), VmState::Pending | VmState::Unknown);
-            rank(other) > rank(vm) && other.desired_running && (waits || is_being_fenced(self.state, other))
+            rank(other) > rank(vm) && other.desired_running && (waits || is_delayed(other))
         };
         let rivals: Vec<_> = self.state.vms().filter(is_ahead).chain([vm]).collect();
         rivals
             .iter()
-            .any(|other| rank(other) > rank(vm) && is_being_fenced(self.state, other))
+            .any(|other| rank(other) > rank(vm) && is_delayed(other))
             && !healthy_hosts(self.state, self.quorum)
                 .iter()
                 .any(|server| fit(self.state, &rivals, server, &[]))

@@ -173,6 +173,28 @@ fn one_witness_is_enough_to_report_exited_vmms() {
 }
 
 #[test]
+fn a_power_off_is_reported_before_its_host_is_unreachable_or_down() {
+    let mut leader = Leader::new(Code::HeardByWitnesses, &["frozen", "killed", "off"]);
+    let reachable = NoteUnreachable {
+        host: "host1".into(),
+        reason: None,
+    };
+    apply(&mut leader.state, Kind::NoteUnreachable(reachable));
+    let exits = [("killed", false), ("off", true)].map(|(vm, powered_off)| ExitedRun {
+        run: Some(run(vm)),
+        powered_off,
+    });
+    for query in leader.query(8_000) {
+        leader.answer(&query, 9_000, exits.to_vec());
+    }
+    let commands = leader.plan(8_100);
+    assert_eq!(
+        leader.states_after(commands),
+        [VmState::Starting, VmState::Starting, VmState::Stopped]
+    );
+}
+
+#[test]
 fn a_heard_host_is_fenced_after_the_set_time_unless_most_hosts_are_silent() {
     assert_eq!(Leader::new(Code::HeardByWitnesses, &[]).plan(100_000_000), []);
     for (heard, fences) in [(&["host2", "host3"][..], 1), (&["host3"], 0)] {

@@ -137,21 +137,24 @@ impl Tx<'_> {
 
     /// Ends a run that was lost with its host, which is off according to `who`.
     pub(super) fn release_lost_run(&mut self, name: &str, host: &str, who: &str) {
-        let because = format!("{host} is off, confirmed by {who}");
+        if self.end_lost_run(name, format!("{host} is off, confirmed by {who}")) {
+            let message = format!("{name} may start on another host: {host} is off");
+            self.vm_event("vm.pending", name, message);
+        }
+    }
+
+    /// Ends a run without its agent's report. Returns whether the VM fails over, and false if it was stopping anyway.
+    pub(super) fn end_lost_run(&mut self, name: &str, because: String) -> bool {
         let ends_shutdowns = self.state.feature_level >= LOST_SHUTDOWNS;
         let vm = self.vm_mut(name);
         if vm.state() == VmState::Stopping || (ends_shutdowns && !vm.desired_running) {
             self.finish_run(name, &because);
-            return;
+            return false;
         }
         let why = reason(Code::HostDown, format!("{name} is restarted: {because}"));
         self.end_run_tasks(name, because, &why);
         self.set_vm_state(name, VmState::Pending, Some(why));
-        self.vm_event(
-            "vm.pending",
-            name,
-            format!("{name} may start on another host: {host} is off"),
-        );
+        true
     }
 }
 

@@ -9,14 +9,12 @@
 //! The leader decides which of these states a host is in. The host's jobs pass to other hosts as if it was down, because no
 //! job relies on a lease.
 
-use drover_proto::v1::{ExpireRuns, FenceHostRequest, Host, HostState, NoteUnreachable, VmState};
+use drover_proto::v1::{ExpireRuns, FenceHostRequest, Host, HostState, NoteUnreachable};
 use drover_proto::{ApiError, Code};
 
-use super::{Applied, Tx, bounded, reason};
+use super::{Applied, Tx, bounded};
 use crate::hosts::check_not_switching_off;
-use crate::hosts::fencing::may_end_expired_run;
-use crate::state::{epoch_of, host_of};
-use crate::vms::checks::priority_rank;
+use crate::hosts::fencing::runs_to_end;
 
 impl Tx<'_> {
     pub(super) fn note_unreachable(&mut self, note: &NoteUnreachable) -> Applied {
@@ -73,27 +71,12 @@ impl Tx<'_> {
     }
 
     pub(super) fn expire_runs(&mut self, ExpireRuns { host, runs }: &ExpireRuns) -> Applied {
-        let mut runs = Vec::from_iter(runs);
-        runs.sort_by_key(|run| self.state.vm(&run.vm).map(priority_rank));
-        for run in runs {
+        let because = format!("its lease has expired on {host}, which is unreachable");
+        for run in runs_to_end(self.state, host, runs) {
             let name = &run.vm;
-            let vm = self
-                .state
-                .vm(name)
-                .filter(|vm| host_of(vm) == host && epoch_of(vm) == run.epoch);
-            let Some(vm) = vm.filter(|vm| may_end_expired_run(self.state, vm)) else {
-                continue;
-            };
-            let because = format!("its lease has expired on {host}, which is unreachable");
-            if vm.state() == VmState::Stopping || !vm.desired_running {
-                self.finish_run(name, &because);
-                continue;
+            if self.end_lost_run(name, because.clone()) {
+                self.vm_event("vm.failover", name, format!("{name} is restarted: {because}"));
             }
-            let message = format!("{name} is restarted: {because}");
-            let why = reason(Code::HostDown, message.clone());
-            self.end_run_tasks(name, because, &why);
-            self.set_vm_state(name, VmState::Pending, Some(why));
-            self.vm_event("vm.failover", name, message);
         }
         Ok(self.host_response(host))
     }

@@ -9,14 +9,16 @@
 //! A power cut ends all guests of the host. So it is immediate only if a VM of row 2 benefits and the host has no VM of
 //! row 3. All guests of an unreachable host belong to row 3, because their leases may be valid.
 
-use drover_proto::v1::{BmcIdentity, Host, HostState, Vm, VmDisk, VmState};
+use drover_proto::v1::{BmcIdentity, Host, HostState, RunId, Vm, VmDisk, VmState};
 use drover_proto::{ApiError, Code};
 
 use crate::levels::SELECTIVE_FENCING;
+use crate::scheduling::affinity::are_together;
 use crate::scheduling::placement::select_host;
-use crate::state::{State, host_of, is_committed, occupies, spec_of};
+use crate::scheduling::start_queue::fit_together;
+use crate::state::{State, epoch_of, host_of, is_committed, occupies, spec_of};
 use crate::storage::snapshots::start_purpose;
-use crate::vms::checks::{has_reason, is_highly_available};
+use crate::vms::checks::{has_reason, is_highly_available, priority_rank};
 
 /// How long a lost host has to return before a [`PowerCut::Delayed`], in ms. Enough for a slow restart of its agent.
 pub const POWER_CUT_DELAY_MS: u64 = 60_000;
@@ -134,25 +136,53 @@ pub(crate) fn relies_on_bmc(state: &State, vm: &Vm) -> bool {
     bmc.is_some_and(|bmc| bmc.identity() != BmcIdentity::Mismatch) && !is_fenced_by_storage(state, vm)
 }
 
-/// Whether the VM's run on an unreachable host may be ended once its lease has expired. A run that no other host can replace
-/// stays, because its guest continues with its memory when the agent returns.
-pub fn may_end_expired_run(state: &State, vm: &Vm) -> bool {
+/// Which of the `expired` runs on an unreachable host end now: all that are stopping, and one VM or required affinity group.
+/// A run that no other host can replace stays, because its guest continues with its memory when the agent returns.
+pub fn runs_to_end(state: &State, host: &str, expired: &[RunId]) -> Vec<RunId> {
+    if state.check_not_unreachable(host).is_ok() || state.grace_period().is_some() {
+        return Vec::new();
+    }
+    let run_of = |vm: &Vm| RunId {
+        vm: spec_of(vm).name.clone(),
+        epoch: epoch_of(vm),
+    };
+    let (mut ending, others): (Vec<&Vm>, Vec<&Vm>) = state
+        .vms_on(host)
+        .filter(|vm| expired.contains(&run_of(vm)) && is_fenced_by_expiry(state, vm))
+        .partition(|vm| vm.state() == VmState::Stopping || !vm.desired_running);
+    // One group at a time: the room for an earlier one looks free until it is placed.
+    let awaits_placement = |vm: &Vm| vm.state() == VmState::Pending && has_reason(vm, Code::HostDown);
+    if !state.vms_on(host).any(awaits_placement) {
+        ending.extend(first_group_that_fits(state, others));
+    }
+    ending.into_iter().map(run_of).collect()
+}
+
+/// Whether the expiry of its lease is enough to end the VM's run. A run that is still starting may have written already.
+fn is_fenced_by_expiry(state: &State, vm: &Vm) -> bool {
     let may_be_handed_over = state
         .migration(&vm.migration)
         .is_some_and(|migration| !is_committed(migration));
-    // One run at a time: the room for an earlier one looks free until it is placed.
-    let awaits_placement =
-        |other: &Vm| other.state() == VmState::Pending && has_reason(other, Code::HostDown);
-    let has_successor = || {
-        is_highly_available(vm)
-            && !state.vms_on(host_of(vm)).any(awaits_placement)
-            && select_host(state, spec_of(vm), start_purpose(state, vm)).is_ok()
-    };
-    state.check_not_unreachable(host_of(vm)).is_err()
-        && state.grace_period().is_none()
-        && occupies(vm)
-        && !(vm.without_lease || may_be_handed_over || relies_on_bmc(state, vm))
-        && (vm.state() == VmState::Stopping || !vm.desired_running || has_successor())
+    occupies(vm) && !(vm.without_lease || may_be_handed_over || relies_on_bmc(state, vm))
+}
+
+/// The highly available VM of the highest priority that fits another host, with those of `vms` that must share its host.
+fn first_group_that_fits<'a>(state: &State, mut vms: Vec<&'a Vm>) -> Vec<&'a Vm> {
+    vms.retain(|vm| is_highly_available(vm));
+    vms.sort_by_key(|vm| priority_rank(vm));
+    while !vms.is_empty() {
+        let mut group = vec![vms.remove(0)];
+        while let Some(at) = vms
+            .iter()
+            .position(|vm| group.iter().any(|member| are_together(member, vm)))
+        {
+            group.push(vms.remove(at));
+        }
+        if fit_together(state, group[0], &group[1..]) {
+            return group;
+        }
+    }
+    Vec::new()
 }
 
 /// Only Ceph is trusted to fence writers. Fencing in a folder pool depends on its file system and on settings that the

@@ -2,9 +2,9 @@
 
 use drover_proto::v1::command::Kind;
 use drover_proto::v1::{
-    AdvanceShutdown, ConfirmHostOffRequest, DrainHostRequest, EndSwitchOff, ExpireRuns, FenceHostRequest,
-    Host, HostState, NoteUnreachable, OrderSwitchOff, RaiseFeatureLevel, RunId, SetHostBmcRequest,
-    ShutdownClusterRequest, VmPower, VmState,
+    AdvanceShutdown, ConfirmHostOffRequest, CreateVm, DrainHostRequest, EndSwitchOff, ExpireRuns,
+    FenceHostRequest, Host, HostState, NoteUnreachable, OrderSwitchOff, PlacementRule, PlacementRuleKind,
+    RaiseFeatureLevel, RunId, SetHostBmcRequest, ShutdownClusterRequest, VmPower, VmState,
 };
 use drover_proto::{ApiError, Code};
 use drover_state::fencing::{PowerCut, power_cut};
@@ -308,5 +308,68 @@ fn the_next_expired_run_ends_only_after_the_previous_vm_was_placed() {
         c.ok(before);
         c.ok(expire("host1", "vm2", 1));
         assert_eq!(c.vm("vm2").state(), expected);
+    }
+}
+
+#[test]
+fn an_affinity_group_fails_over_only_if_all_its_runs_have_expired_and_fit_one_host() {
+    for (expired, pin, expected) in [
+        (&["vm2", "vm3"][..], "", VmState::Pending),
+        (&["vm2"], "", VmState::Running),
+        (&["vm2", "vm3"], "host1", VmState::Running),
+    ] {
+        let mut c = running();
+        c.ok(Kind::RaiseFeatureLevel(RaiseFeatureLevel {
+            level: WITNESS_CHOICE,
+        }));
+        for (name, host) in [("vm2", ""), ("vm3", pin)] {
+            let mut spec = vm_spec(name);
+            spec.host = host.into();
+            spec.rules.push(PlacementRule {
+                kind: PlacementRuleKind::Affinity.into(),
+                name: "app".into(),
+                preferred: false,
+            });
+            c.ok(highly_available(Kind::CreateVm(CreateVm {
+                spec: Some(spec),
+                start: true,
+            })));
+            c.run(name, "host1");
+        }
+        c.ok(note_unreachable("host1", HEARD));
+        let runs = expired.iter().map(|vm| RunId {
+            vm: (*vm).into(),
+            epoch: 1,
+        });
+        c.ok(Kind::ExpireRuns(ExpireRuns {
+            host: "host1".into(),
+            runs: runs.collect(),
+        }));
+        let states = ["vm1", "vm2", "vm3"].map(|vm| c.vm(vm).state());
+        assert_eq!(
+            states,
+            [VmState::Running, expected, expected],
+            "{expired:?}, {pin:?}"
+        );
+        if expected == VmState::Pending {
+            c.ok(place("vm2", "host2", 1));
+            c.ok(place("vm3", "host2", 1));
+        }
+    }
+}
+
+#[test]
+fn an_expired_run_that_relies_on_a_bmc_stays_even_if_it_has_never_reported() {
+    let mut c = with_bmc(None);
+    c.ok(create_volume("db", "", 1 << 20));
+    c.ok(highly_available(create_with_disks("vm2", &["db"])));
+    c.ok(place("vm2", "host1", 0));
+    c.ok(Kind::RaiseFeatureLevel(RaiseFeatureLevel {
+        level: WITNESS_CHOICE,
+    }));
+    c.ok(note_unreachable("host1", HEARD));
+    for (vm, expected) in [("vm2", VmState::Starting), ("vm1", VmState::Pending)] {
+        c.ok(expire("host1", vm, 1));
+        assert_eq!(c.vm(vm).state(), expected);
     }
 }

@@ -178,6 +178,17 @@ fn takes_all(state: &State, first: &Vm, followers: &[&Vm], host: &str) -> bool {
     })
 }
 
+/// Whether one host could start `first` and all `followers`, once their runs have ended.
+pub(crate) fn fit_together(state: &State, first: &Vm, followers: &[&Vm]) -> bool {
+    let mut later = state.clone();
+    for vm in followers {
+        put(&mut later, vm, host_of(vm), VmState::Pending);
+    }
+    let takes_group = |host: &str| takes_all(&later, first, followers, host);
+    select_host_among(&later, spec_of(first), start_purpose(state, first), takes_group)
+        .is_ok_and(|host| host.is_some())
+}
+
 /// Puts the VM on the host in a copy of the state.
 pub(super) fn put(later: &mut State, vm: &Vm, host: &str, state: VmState) {
     if let Some(vm) = later.vms.get_mut(&spec_of(vm).name) {

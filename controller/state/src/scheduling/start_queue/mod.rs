@@ -25,6 +25,7 @@ use drover_proto::{ApiError, Code, text};
 use self::claims::{Claim, claims};
 pub use self::gathering::GATHERING_PAUSE_MS;
 use self::gathering::{Gathering, awaits_volumes, continued, gathering};
+pub(crate) use self::hosts::fit_together;
 pub use self::hosts::{BOOTS_AT_ONCE_MAX, start_obstacle};
 use self::hosts::{Choice, Chooser, choose, choose_sparing_groups, is_free};
 use self::order::StartOrder;
