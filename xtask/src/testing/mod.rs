@@ -99,15 +99,16 @@ fn execute(selection: &Selection<'_>, summary: &mut TestSummary) -> Outcome<()> 
     })?;
     // Before the build: a commit that is made meanwhile must not get the credit for these results.
     let run = new_run();
-    let context = build()?;
+    let context = match selection {
+        // The simulator has a build of its own, and needs no other program.
+        Selection::Suites(words) if words[..] == ["simulation"] => Context {
+            target: artifacts::target_dir()?,
+            tests: Vec::new(),
+        },
+        _ => build(summary)?,
+    };
     let logs = context.target.join("xtask/logs");
     std::fs::create_dir_all(&logs).map_err(|error| format!("{}: {error}", logs.display()))?;
-    let ids: Vec<&str> = context.tests.iter().map(|test| test.id.as_str()).collect();
-    let is_planned = plan::check_complete(SUITES, &ids).inspect_err(|why| eprintln!("{why}"));
-    if is_planned.is_ok() {
-        eprintln!("PASS {PLANNED}");
-    }
-    summary.tests.insert(PLANNED.to_owned(), is_planned.into());
     eprintln!("=== built after {} ===", clock(began));
 
     let record = Record::of_user();
@@ -217,11 +218,18 @@ fn batches_of<'a>(
     batches.unzip()
 }
 
-fn build() -> Outcome<Context> {
+/// Builds the programs and the tests, and checks that every test is in a suite.
+fn build(summary: &mut TestSummary) -> Outcome<Context> {
     web::build()?;
     let tests = binaries::build()?;
     let target = artifacts::target_dir()?;
     artifacts::finish_chaos_build(&target)?;
+    let ids: Vec<&str> = tests.iter().map(|test| test.id.as_str()).collect();
+    let is_planned = plan::check_complete(SUITES, &ids).inspect_err(|why| eprintln!("{why}"));
+    if is_planned.is_ok() {
+        eprintln!("PASS {PLANNED}");
+    }
+    summary.tests.insert(PLANNED.to_owned(), is_planned.into());
     Ok(Context { target, tests })
 }
 
