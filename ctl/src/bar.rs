@@ -64,6 +64,15 @@ impl Bar {
         }
     }
 
+    /// Like [`Self::show`], for a known amount of data.
+    pub fn show_bytes(&mut self, what: &str, bytes_done: u64, bytes_total: u64) {
+        let progress = BytesView {
+            bytes_done,
+            bytes_total,
+        };
+        self.show(what, Some(progress));
+    }
+
     /// Takes the bar away.
     pub fn finish(&self) {
         if let Some(bar) = &self.bar {

@@ -17,7 +17,7 @@ use clap::{Args, Subcommand};
 use drover_proto::download::KEEP_ALIVE_INTERVAL;
 use drover_proto::{Code, rpc, v1};
 use drover_views::units::bytes;
-use drover_views::{BytesView, ImageChangeView, ImageView, ReasonView};
+use drover_views::{ImageChangeView, ImageView, ReasonView};
 use tokio::fs::File;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWriteExt, Take};
 use tokio::process::{Child, Command};
@@ -312,11 +312,8 @@ impl<'a> Import<'a> {
         let name = &self.name;
         match total {
             Some(bytes_total) => {
-                let progress = BytesView {
-                    bytes_done,
-                    bytes_total,
-                };
-                self.bar.show(&format!("{name} {what}"), Some(progress));
+                self.bar
+                    .show_bytes(&format!("{name} {what}"), bytes_done, bytes_total);
             }
             None => self
                 .bar

@@ -6,7 +6,6 @@ use std::time::Duration;
 
 use clap::Args;
 use drover_proto::{Code, v1};
-use drover_views::BytesView;
 use drover_views::units::bytes;
 use tempfile::NamedTempFile;
 use tokio::time::timeout;
@@ -135,11 +134,7 @@ async fn receive(
             0 => ("scanning", response.scanned_bytes, response.volume_bytes),
             file_bytes => ("exporting", hasher.count(), file_bytes),
         };
-        let progress = BytesView {
-            bytes_done,
-            bytes_total,
-        };
-        bar.show(&format!("{} {step}", args.volume), Some(progress));
+        bar.show_bytes(&format!("{} {step}", args.volume), bytes_done, bytes_total);
         if response.blake3.is_empty() {
             continue;
         }

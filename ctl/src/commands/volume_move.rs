@@ -80,7 +80,7 @@ async fn moved(session: &Session, begun: &VolumeView, deadline: Deadline) -> Res
     session.client.volume_again(begun).await
 }
 
-fn highly_available_spec(vm: &v1::Vm) -> Option<&v1::VmSpec> {
+pub(super) fn highly_available_spec(vm: &v1::Vm) -> Option<&v1::VmSpec> {
     vm.spec
         .as_ref()
         .filter(|spec| spec.restart() == v1::RestartPolicy::OnFailure)

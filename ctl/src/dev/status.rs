@@ -40,15 +40,8 @@ pub fn hosts(folder: &Folder) -> Vec<ProcessView> {
     }
     for vmm in vmms::running(&folder.root) {
         let log = format!("{}/data/vms/{}/{}/vmm.log", vmm.host, vmm.vm, vmm.instance);
-        processes.push(ProcessView {
-            name: format!("{} on {} ({})", vmm.vm, vmm.host, vmm.instance),
-            kind: "vmm".to_owned(),
-            state: "up".to_owned(),
-            pid: Some(vmm.process.pid),
-            addr: None,
-            log: folder.root.join(&log).display().to_string(),
-            log_inside: log,
-        });
+        let name = format!("{} on {} ({})", vmm.vm, vmm.host, vmm.instance);
+        processes.push(running_process(folder, name, "vmm", &vmm.process, log));
     }
     processes
 }
@@ -56,11 +49,15 @@ pub fn hosts(folder: &Folder) -> Vec<ProcessView> {
 /// A keeper or witness process, which writes to the log of the daemon that started it.
 fn companion(folder: &Folder, kind: &str, daemon: &str, process: &ProcessId) -> ProcessView {
     let log = format!("{daemon}/daemon.log");
+    running_process(folder, format!("{kind} of {daemon}"), kind, process, log)
+}
+
+fn running_process(folder: &Folder, name: String, kind: &str, id: &ProcessId, log: String) -> ProcessView {
     ProcessView {
-        name: format!("{kind} of {daemon}"),
+        name,
         kind: kind.to_owned(),
         state: "up".to_owned(),
-        pid: Some(process.pid),
+        pid: Some(id.pid),
         addr: None,
         log: folder.root.join(&log).display().to_string(),
         log_inside: log,

@@ -25,8 +25,8 @@ use std::io;
 use std::net::{IpAddr, SocketAddr};
 use std::path::Path;
 use std::pin::Pin;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, PoisonError, RwLock};
 use std::task::Poll;
 use std::time::Duration;
 
@@ -38,6 +38,7 @@ use drover_proto::v1::{HeartbeatResponse, LinkReport, Revocations};
 use drover_proto::{ApiError, Code};
 use nix::sys::socket::setsockopt;
 use nix::sys::socket::sockopt::{KeepAlive, TcpKeepIdle, TcpKeepInterval};
+use parking_lot::{Mutex, RwLock};
 use tokio::net::TcpStream;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep_until};
@@ -254,12 +255,12 @@ impl Controllers {
     }
 
     fn at(&self, index: usize) -> Arc<Controller> {
-        self.all.read().unwrap_or_else(PoisonError::into_inner)[index].clone()
+        self.all.read()[index].clone()
     }
 
     /// The indexes of the current members.
     fn members(&self) -> Vec<usize> {
-        let all = self.all.read().unwrap_or_else(PoisonError::into_inner);
+        let all = self.all.read();
         let is_there = |(index, controller): (usize, &Arc<Controller>)| {
             (!controller.gone.load(Ordering::Relaxed)).then_some(index)
         };
@@ -282,7 +283,7 @@ impl Controllers {
             return;
         }
         {
-            let mut all = self.all.write().unwrap_or_else(PoisonError::into_inner);
+            let mut all = self.all.write();
             for addr in &addrs {
                 if all.iter().any(|controller| controller.addr == *addr) {
                     continue;
@@ -308,12 +309,12 @@ impl Controllers {
 
     /// The cluster with which the host has registered.
     pub(crate) fn registration(&self) -> Registration {
-        *self.registration.lock().unwrap_or_else(PoisonError::into_inner)
+        *self.registration.lock()
     }
 
     /// From now on accepts answers only from the cluster in `registration`, even for calls in progress.
     pub fn set_registration(&self, registration: Registration) {
-        *self.registration.lock().unwrap_or_else(PoisonError::into_inner) = registration;
+        *self.registration.lock() = registration;
     }
 
     /// Subscribes to the index of the preferred controller.
@@ -350,23 +351,17 @@ impl Controllers {
     /// How long to wait before the next controller is called as well: `attempt`, or up to twice as long if the last answer
     /// took long.
     fn attempt_timeout(&self, what: &str, attempt: Duration) -> Duration {
-        let last_duration = self.last_duration.lock().unwrap_or_else(PoisonError::into_inner);
-        let last_duration = last_duration.get(what).copied().unwrap_or_default();
+        let last_duration = self.last_duration.lock().get(what).copied().unwrap_or_default();
         (last_duration + last_duration / 2).clamp(attempt, attempt * 2)
     }
 
     fn note_duration(&self, what: &'static str, long: Duration) {
-        let mut last_duration = self.last_duration.lock().unwrap_or_else(PoisonError::into_inner);
-        last_duration.insert(what, long);
+        self.last_duration.lock().insert(what, long);
     }
 
     fn answered(&self, what: &'static str, index: usize, since: Instant) {
         self.note_duration(what, since.elapsed());
-        *self
-            .at(index)
-            .failed
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner) = None;
+        *self.at(index).failed.lock() = None;
         self.set_current(index);
     }
 
@@ -377,7 +372,7 @@ impl Controllers {
         };
         let leads_and_answers = |index: &usize| {
             let controller = self.at(*index);
-            let failed = *controller.failed.lock().unwrap_or_else(PoisonError::into_inner);
+            let failed = *controller.failed.lock();
             controller.addr == leader && failed.is_none_or(|at| at.elapsed() >= AVOID_FAILED)
         };
         if let Some(index) = self.members().into_iter().find(leads_and_answers) {
@@ -390,7 +385,7 @@ impl Controllers {
         let controller = self.at(index);
         let addr = controller.addr;
         tracing::debug!(%addr, what, %fault, "no answer from a controller");
-        *controller.failed.lock().unwrap_or_else(PoisonError::into_inner) = Some(Instant::now());
+        *controller.failed.lock() = Some(Instant::now());
         ApiError {
             message: format!("{addr}: {}", fault.message),
             ..fault
@@ -545,13 +540,13 @@ mod tests {
 
         fn called(&self) -> impl Future<Output = Result<usize, Status>> + use<> {
             let (answer, answered) = oneshot::channel();
-            self.calls.lock().unwrap().push(Some(answer));
+            self.calls.lock().push(Some(answer));
             async move { answered.await.unwrap() }
         }
 
         async fn until_called(&self, times: usize) {
             let called = async {
-                while self.calls.lock().unwrap().len() < times {
+                while self.calls.lock().len() < times {
                     tokio::time::sleep(ATTEMPT / 100).await;
                 }
             };
@@ -561,7 +556,7 @@ mod tests {
         /// Answers a call; returns whether the caller still waited for it.
         fn answer(&self, call: usize, with: Result<usize, Code>) -> bool {
             let with = with.map_err(|code| Status::from(ApiError::new(code, "so it is")));
-            let answer = self.calls.lock().unwrap()[call].take();
+            let answer = self.calls.lock()[call].take();
             answer.unwrap().send(with).is_ok()
         }
     }

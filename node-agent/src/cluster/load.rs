@@ -4,7 +4,7 @@
 //! counter decreases, the VM is therefore missing from one report.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use drover_proto::v1::{
@@ -50,19 +50,15 @@ pub(crate) async fn report(context: Arc<Context>, meter: Meter) {
 }
 
 async fn sample(context: &Context, meter: &Meter, before: &Samples) -> Samples {
-    let pending: Vec<_> = (context
-        .vmms
-        .lock()
-        .unwrap_or_else(PoisonError::into_inner)
-        .values())
-    .map(|vmm| {
-        sample_vmm(
-            vmm.clone(),
-            meter.clone(),
-            before.vmms.get(&vmm.id).map(|sample| sample.pid),
-        )
-    })
-    .collect();
+    let pending: Vec<_> = (context.lock_vmms().values())
+        .map(|vmm| {
+            sample_vmm(
+                vmm.clone(),
+                meter.clone(),
+                before.vmms.get(&vmm.id).map(|sample| sample.pid),
+            )
+        })
+        .collect();
     let vmms: Vec<_> = stream::iter(pending)
         .buffer_unordered(SAMPLES_AT_ONCE_MAX)
         .collect()

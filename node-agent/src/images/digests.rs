@@ -6,8 +6,8 @@ use std::fs::{File, Metadata};
 use std::io::{self, Read};
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
-use std::sync::{Mutex, MutexGuard, PoisonError};
 
+use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
 use crate::host::store::replace_private;
@@ -69,20 +69,16 @@ impl Digests {
         }
     }
 
-    fn known(&self) -> MutexGuard<'_, BTreeMap<String, Digest>> {
-        self.known.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// The digest of the file with this name and stamp.
     pub fn get(&self, name: &str, stamp: Stamp) -> Option<String> {
-        let known = self.known();
+        let known = self.known.lock();
         let digest = known.get(name).filter(|digest| digest.stamp == stamp)?;
         Some(digest.blake3.clone())
     }
 
     /// The name and the digest of each file.
     pub(crate) fn all(&self) -> Vec<(String, String)> {
-        let known = self.known();
+        let known = self.known.lock();
         let pairs = known
             .iter()
             .map(|(name, digest)| (name.clone(), digest.blake3.clone()));
@@ -91,7 +87,8 @@ impl Digests {
 
     /// The size of the disk in the file with this name and stamp, if [`Digests::set_disk_bytes`] has stored it.
     pub fn disk_bytes(&self, name: &str, stamp: Stamp) -> Option<u64> {
-        self.known()
+        self.known
+            .lock()
             .get(name)
             .filter(|digest| digest.stamp == stamp)?
             .disk_bytes
@@ -99,7 +96,7 @@ impl Digests {
 
     /// Stores the size of the disk in a file whose digest is known.
     pub fn set_disk_bytes(&self, name: &str, stamp: Stamp, bytes: u64) {
-        let mut known = self.known();
+        let mut known = self.known.lock();
         if let Some(digest) = known.get_mut(name).filter(|digest| digest.stamp == stamp) {
             digest.disk_bytes = Some(bytes);
             self.store(&known);
@@ -108,7 +105,7 @@ impl Digests {
 
     /// Adds digests and drops those of files for which `exists` is false. Saves the cache if it changed.
     pub fn update(&self, new: Vec<(String, Stamp, String)>, exists: impl Fn(&str) -> bool) {
-        let mut known = self.known();
+        let mut known = self.known.lock();
         let count = known.len();
         known.retain(|name, _| exists(name));
         if new.is_empty() && known.len() == count {

@@ -226,10 +226,8 @@ fn existing_digest(path: &Path, name: &str, digests: &Digests, bytes: u64) -> io
 }
 
 fn current_digest(path: &Path, name: &str, digests: &Digests, bytes: u64) -> io::Result<Option<String>> {
-    let stamp = match fs::metadata(path) {
-        Ok(metadata) => Stamp::of(&metadata),
-        Err(error) if error.kind() == ErrorKind::NotFound => return Ok(None),
-        Err(error) => return Err(error),
+    let Some(stamp) = unless_missing(fs::metadata(path))?.as_ref().map(Stamp::of) else {
+        return Ok(None);
     };
     if stamp.bytes != bytes {
         return Ok(Some(String::new()));

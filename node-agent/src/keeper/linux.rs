@@ -5,9 +5,9 @@
 //! That is harmless, because extending a lease does no file I/O.
 #![allow(unsafe_code, reason = "pre_exec, for system calls in the child")]
 
-use std::fs::{self, DirBuilder};
+use std::fs;
 use std::io::{self, ErrorKind};
-use std::os::unix::fs::{DirBuilderExt, MetadataExt};
+use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 use std::process::Stdio;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -28,6 +28,7 @@ use super::program::Order;
 use crate::config::Config;
 use crate::host::background::within;
 use crate::host::process::{connect_to, force_kill, try_lock};
+use crate::util::files::create_private_folder;
 
 /// The agent's executable. This path stays valid after an upgrade has replaced the file.
 const PROGRAM: &str = "/proc/self/exe";
@@ -104,10 +105,8 @@ impl LinuxKeepers {
         let folder = self.order.data_dir.join(KEEPER);
         let check = move || {
             let _turn = turn;
-            match DirBuilder::new().mode(0o700).create(&folder) {
-                Err(error) if error.kind() != ErrorKind::AlreadyExists => Err(error),
-                _ => try_lock(&folder).map(|lock| lock.is_some()),
-            }
+            create_private_folder(&folder)?;
+            try_lock(&folder).map(|lock| lock.is_some())
         };
         within(FILE_TIMEOUT, check).await.ok_or_else(hung)?
     }

@@ -4,9 +4,10 @@
 //! at any rate, so the reported addresses change at most once in [`REPORT_INTERVAL`].
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, MutexGuard};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use parking_lot::Mutex;
 use tokio::sync::Notify;
 use tokio::task::{AbortHandle, JoinSet};
 
@@ -54,7 +55,7 @@ impl Listeners {
         nics: impl Iterator<Item = (&'a VmmId, &'a Nic)>,
         links: &[Link],
     ) {
-        let mut running = self.running.lock().expect("no task panics with the lock");
+        let mut running = self.running.lock();
         let mut before = std::mem::take(&mut *running);
         for (key, nic) in nics.filter(|(_, nic)| !nic.unplugged) {
             let Some(link) = links.iter().find(|link| link.name == nic.tap) else {
@@ -65,7 +66,7 @@ impl Listeners {
                 .is_some_and(|old| (&old.nic.network, old.nic.ip) != (&nic.network, nic.ip))
             {
                 // Forget the learnt addresses, because the guest is no longer reachable at them.
-                self.known().remove(&nic.tap);
+                self.addresses.lock().remove(&nic.tap);
                 self.changed.notify_one();
             }
             let same = before.remove(&nic.tap).filter(|listener| {
@@ -74,7 +75,7 @@ impl Listeners {
             let listener = same.unwrap_or_else(|| self.listen(names, key, nic, link.index));
             running.insert(nic.tap.clone(), listener);
         }
-        self.known().retain(|tap, _| running.contains_key(tap));
+        self.addresses.lock().retain(|tap, _| running.contains_key(tap));
     }
 
     fn listen(&self, names: &Names, key: &VmmId, nic: &Nic, device: u32) -> Listener {
@@ -102,7 +103,8 @@ impl Listeners {
 
     /// The addresses that the guest was seen to use on this NIC.
     pub fn addresses(&self, nic: &Nic) -> Vec<String> {
-        self.known()
+        self.addresses
+            .lock()
             .get(&nic.tap)
             .map_or_else(Vec::new, |known| known.reported.clone())
     }
@@ -110,7 +112,8 @@ impl Listeners {
     /// Reports address changes that the rate limit has delayed.
     pub fn report_due(&self) {
         let mut changed = false;
-        self.known()
+        self.addresses
+            .lock()
             .values_mut()
             .for_each(|known| changed |= known.report_due());
         if changed {
@@ -121,10 +124,6 @@ impl Listeners {
     /// Waits until the reported addresses of a NIC have changed.
     pub async fn changed(&self) {
         self.changed.notified().await;
-    }
-
-    fn known(&self) -> MutexGuard<'_, BTreeMap<String, KnownAddresses>> {
-        self.addresses.lock().expect("no task panics with the lock")
     }
 }
 
@@ -162,7 +161,7 @@ impl ListenerTask {
             if let Some(answer) = self.answer(frame) {
                 packets.send(&answer)?;
             } else if let Some(ip) = sender(frame) {
-                let mut addresses = self.addresses.lock().expect("no task panics with the lock");
+                let mut addresses = self.addresses.lock();
                 let known = addresses.entry(self.nic.tap.clone()).or_default();
                 if known.seen.add(ip) && known.report_due() {
                     self.changed.notify_one();

@@ -40,13 +40,14 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::net::{IpAddr, Ipv4Addr};
 use std::path::Path;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::Duration;
 
 use drover_proto::v1::{
     ConnectPortRequest, FirewallReport, HostBridge, HostDesired, Network, NetworkPeers, VmDesired, VmNic,
 };
 use drover_proto::{ApiError, Code};
+use parking_lot::Mutex;
 use tokio::net::TcpStream;
 use tokio::sync::{Notify, oneshot, watch};
 
@@ -261,7 +262,7 @@ impl Networks {
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(Vec::new()),
             Err(error) => Err(error),
         };
-        let mut vmms = self.desired();
+        let mut vmms = self.desired.lock();
         let nics = nics.unwrap_or_else(|error| {
             tracing::error!(vmm = %key, "{NICS_FILE}: {error}; its TAPs stay as they are");
             vmms.unreadable.insert(key.clone());
@@ -272,7 +273,7 @@ impl Networks {
 
     /// The NICs that the VMM has, or may have.
     pub fn nics_of(&self, key: &VmmId) -> Vec<Nic> {
-        self.desired().nics.get(key).cloned().unwrap_or_default()
+        self.desired.lock().nics.get(key).cloned().unwrap_or_default()
     }
 
     /// Creates the devices and rules for the VMM's initial NICs, and returns the NICs once they exist. `several` selects
@@ -289,8 +290,8 @@ impl Networks {
         let requested = initial_nics(desired);
         let mut nics = plan::nics(&self.names, key, &requested, &desired.networks, several)?;
         changes::update(&self.names, key, &mut nics, desired)?;
-        self.desired().assign_zones(&self.config, &mut nics);
-        self.desired().set_nics(self, key, nics.clone());
+        self.desired.lock().assign_zones(&self.config, &mut nics);
+        self.desired.lock().set_nics(self, key, nics.clone());
         if nics.is_empty() {
             return Ok(nics);
         }
@@ -306,7 +307,7 @@ impl Networks {
         let problems = self.reconcile().await;
         let of_vmm = BTreeMap::from([(key.clone(), nics.to_vec())]);
         let mut config = self.config.clone();
-        for bridge in &self.desired().bridges {
+        for bridge in &self.desired.lock().bridges {
             config.bridges.entry(bridge.network.clone()).or_default();
         }
         let of_vmm = plan::desired_devices(&self.names, &config, &of_vmm);
@@ -342,13 +343,13 @@ impl Networks {
             std::slice::from_ref(network),
             several,
         )?;
-        let vms = self.desired().vms.clone();
+        let vms = self.desired.lock().vms.clone();
         if let Some(desired) = desired_for(&vms, key) {
             changes::update(&self.names, key, &mut new, desired)?;
         } else {
             new[0].policy = self.nics_of(key).into_iter().find_map(|nic| nic.policy);
         }
-        self.desired().assign_zones(&self.config, &mut new);
+        self.desired.lock().assign_zones(&self.config, &mut new);
         let new = new.remove(0);
         let is_same = |nic: &&Nic| nic.mac == new.mac && nic.revision == new.revision;
         let known = self.nics_of(key).iter().find(is_same).cloned();
@@ -382,7 +383,7 @@ impl Networks {
         folder: &Path,
         change: impl FnOnce(&mut Vec<Nic>),
     ) -> Result<(), ApiError> {
-        let vmms = self.desired();
+        let vmms = self.desired.lock();
         if vmms.unreadable.contains(key) {
             let message = format!("{NICS_FILE} of {key} cannot be read: its NICs stay as they are");
             return Err(ApiError::new(Code::NetworkUnavailable, message).field("nics"));
@@ -401,7 +402,7 @@ impl Networks {
             .map_err(io::Error::other)
             .and_then(|text| in_place(|| replace_private(&folder.join(NICS_FILE), &text)));
         written.map_err(|error| ApiError::new(Code::Internal, format!("{NICS_FILE} of {key}: {error}")))?;
-        let mut vmms = self.desired();
+        let mut vmms = self.desired.lock();
         if vmms.nics.contains_key(key) {
             vmms.set_nics(self, key, changed);
         }
@@ -410,7 +411,7 @@ impl Networks {
 
     /// Removes the devices of a VMM that has ended.
     pub fn detach(&self, key: &VmmId) {
-        let mut vmms = self.desired();
+        let mut vmms = self.desired.lock();
         vmms.unreadable.remove(key);
         if vmms.nics.remove(key).is_some() {
             self.again.notify_one();
@@ -420,7 +421,7 @@ impl Networks {
     /// Sets a new desired state atomically, so that no reconcile pass sees a policy without its groups.
     pub fn set_desired(&self, desired: &HostDesired) {
         self.devices.set_bridges(&desired.bridges);
-        let mut known = self.desired();
+        let mut known = self.desired.lock();
         known.vms = Arc::new(desired.vms.clone());
         let mut has_changed = known.set_peers(&desired.peers);
         has_changed |= replace(&mut known.gateways, desired.gateways.clone());
@@ -437,13 +438,13 @@ impl Networks {
     /// The number of desired states that have changed the networks. It is saved in both the stored state and the
     /// kernel's rules, so that a restarted agent can detect a stale stored state.
     pub fn revision(&self) -> u64 {
-        self.desired().revision
+        self.desired.lock().revision
     }
 
     /// Begins with the desired state that an earlier agent has stored, with its [`Networks::revision`].
     pub fn restore(&self, stored: &HostDesired) {
         self.set_desired(stored);
-        let mut known = self.desired();
+        let mut known = self.desired.lock();
         (known.revision, known.is_stored) = (stored.revision, true);
         if stored.peers.is_empty() {
             // Older agents did not store peers, so the tunnels keep their current peers.
@@ -452,18 +453,18 @@ impl Networks {
     }
 
     pub(crate) fn has_nics(&self) -> bool {
-        self.desired().nics.values().any(|nics| !nics.is_empty())
+        self.desired.lock().nics.values().any(|nics| !nics.is_empty())
     }
 
     /// Whether the cluster has added bridges to the configured ones.
     pub(crate) fn has_bridges(&self) -> bool {
-        !self.desired().bridges.is_empty()
+        !self.desired.lock().bridges.is_empty()
     }
 
     /// The state of each VMM's policies.
     pub async fn firewall_reports(&self) -> BTreeMap<VmmId, FirewallReport> {
         let mut reports = self.devices.firewall_reports().await;
-        let vmms = self.desired();
+        let vmms = self.desired.lock();
         for (key, report) in reports.iter_mut().filter(|(_, report)| report.problem.is_empty()) {
             report.problem = vmms.connections_problems.get(key).cloned().unwrap_or_default();
         }
@@ -477,7 +478,7 @@ impl Networks {
 
     /// Adds a warning to the VMM's firewall reports, or removes it.
     pub(crate) fn set_connections_problem(&self, key: &VmmId, problem: Option<String>) {
-        let problems = &mut self.desired().connections_problems;
+        let problems = &mut self.desired.lock().connections_problems;
         match problem {
             Some(problem) => problems.insert(key.clone(), problem),
             None => problems.remove(key),
@@ -486,14 +487,14 @@ impl Networks {
 
     /// Sets the tunnel peers, the firewall's address groups and the DNS names from the desired state.
     pub fn set_peers(&self, peers: &[NetworkPeers]) {
-        if self.desired().set_peers(peers) {
+        if self.desired.lock().set_peers(peers) {
             self.again.notify_one();
         }
     }
 
     /// Sets the networks with NAT whose gateway this host is, from the desired state.
     pub fn set_gateways(&self, networks: &[Network]) {
-        let known = &mut self.desired().gateways;
+        let known = &mut self.desired.lock().gateways;
         if *known != networks {
             *known = networks.to_vec();
             self.again.notify_one();
@@ -502,13 +503,13 @@ impl Networks {
 
     /// See [`NetworkDevices::gateway_problems`].
     pub async fn gateway_problems(&self) -> Vec<String> {
-        let gateways = self.desired().gateways.clone();
+        let gateways = self.desired.lock().gateways.clone();
         self.devices.gateway_problems(&gateways).await
     }
 
     /// Records for how much longer the controllers count this host as up.
     pub fn renew_lease(&self, remaining: Duration) {
-        self.desired().lease.renew(remaining);
+        self.desired.lock().lease.renew(remaining);
     }
 
     /// Opens a TCP connection to a guest in a network whose gateway this host is.
@@ -516,7 +517,7 @@ impl Networks {
     /// # Errors
     /// `invalid_argument`, `network_unavailable` or `port_closed`.
     pub async fn connect(&self, request: &ConnectPortRequest) -> Result<TcpStream, ApiError> {
-        let gateways = self.desired().gateways.clone();
+        let gateways = self.desired.lock().gateways.clone();
         gateway::connect(&self.names, &gateways, request).await
     }
 
@@ -539,7 +540,7 @@ impl Networks {
         let mut before = BTreeMap::new();
         loop {
             self.update_support(false).await;
-            let waiting = std::mem::take(&mut *self.waiting.lock().expect("no task panics with the lock"));
+            let waiting = std::mem::take(&mut *self.waiting.lock());
             let problems = self.reconcile().await;
             drop(waiting);
             if problems != before {
@@ -561,16 +562,9 @@ impl Networks {
     /// callers share one pass and the devices of VMMs that are not yet added are not removed.
     pub async fn next_pass(&self) {
         let (sender, ended) = oneshot::channel();
-        self.waiting
-            .lock()
-            .expect("no task panics with the lock")
-            .push(sender);
+        self.waiting.lock().push(sender);
         self.again.notify_one();
         let _ = ended.await;
-    }
-
-    fn desired(&self) -> std::sync::MutexGuard<'_, DesiredNetworks> {
-        self.desired.lock().expect("no task panics with the lock")
     }
 
     /// Checks which of the configured networks the host supports; see [`NetworkDevices::support`].
@@ -585,7 +579,7 @@ impl Networks {
     /// Changes rules, devices and peers to the desired ones; returns the problems as [`NetworkDevices::reconcile`] does.
     async fn reconcile(&self) -> BTreeMap<String, String> {
         let _pass = self.pass.lock().await;
-        let desired = self.desired().clone();
+        let desired = self.desired.lock().clone();
         self.devices.reconcile(&desired).await
     }
 }

@@ -140,10 +140,7 @@ fn step_for_vmm(desired: &HostDesired, observed: &Observed, vmm: &ObservedVmm) -
     match (&vmm.process, role) {
         (ProcessState::Exited(exit_reason), role) => step_after_exit(vmm, exit_reason, role),
         (ProcessState::Starting | ProcessState::Unresponsive, DesiredRole::NotDesired { .. }) => {
-            Some(Action::Destroy {
-                id,
-                reason: not_desired(),
-            })
+            Some(destroy_undesired(id))
         }
         (ProcessState::Starting | ProcessState::Unresponsive, _) => None,
         (ProcessState::Responsive(_), _) if vmm.commit_refused => Some(Action::Destroy {
@@ -173,10 +170,7 @@ fn step_for_vmm(desired: &HostDesired, observed: &Observed, vmm: &ObservedVmm) -
                         committed: true,
                     })
                 }
-                _ => Some(Action::Destroy {
-                    id,
-                    reason: not_desired(),
-                }),
+                _ => Some(destroy_undesired(id)),
             }
         }
     }
@@ -195,15 +189,13 @@ fn step_for_post_copy_source(id: VmmId, status: &VmmStatus, desired_vm: &VmDesir
             id,
             migration: migration.to_owned(),
         }),
-        _ => Some(Action::Destroy {
-            id,
-            reason: not_desired(),
-        }),
+        _ => Some(destroy_undesired(id)),
     }
 }
 
-fn not_desired() -> Reason {
-    reason(Code::VmStopped, "not desired on this host")
+fn destroy_undesired(id: VmmId) -> Action {
+    let reason = reason(Code::VmStopped, "not desired on this host");
+    Action::Destroy { id, reason }
 }
 
 fn abort(desired_vm: &VmDesired, reason: Reason) -> Action {

@@ -16,11 +16,12 @@ use std::collections::BTreeSet;
 use std::fs::{self, File};
 use std::io;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use drover_proto::Code;
 use drover_proto::space::Space;
+use parking_lot::Mutex;
 use tokio::task::spawn_blocking;
 
 use super::pools::Pool;
@@ -45,16 +46,13 @@ pub(super) fn key(image: &str, digest: &str) -> String {
 /// A lock that serializes this host's imports of one image into a pool, so that later imports reuse the base.
 pub(super) struct Turn(String);
 
-fn turns() -> MutexGuard<'static, BTreeSet<String>> {
-    static TAKEN: Mutex<BTreeSet<String>> = Mutex::new(BTreeSet::new());
-    TAKEN.lock().unwrap_or_else(PoisonError::into_inner)
-}
+static TAKEN: Mutex<BTreeSet<String>> = Mutex::new(BTreeSet::new());
 
 impl Turn {
     /// Blocks until the lock is acquired; `None` if the wait was cancelled.
     pub(super) fn wait(pool: &str, key: &str, may_continue: &dyn Fn(u64) -> bool) -> Option<Self> {
         let name = format!("{pool}/{key}");
-        while !turns().insert(name.clone()) {
+        while !TAKEN.lock().insert(name.clone()) {
             if !may_continue(0) {
                 return None;
             }
@@ -66,7 +64,7 @@ impl Turn {
 
 impl Drop for Turn {
     fn drop(&mut self) {
-        turns().remove(&self.0);
+        TAKEN.lock().remove(&self.0);
     }
 }
 

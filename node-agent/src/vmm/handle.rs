@@ -10,7 +10,7 @@ use drover_proto::v1::vmm_client::VmmClient;
 use drover_proto::v1::{CommitParts, NicLink, SetBandwidthRequest, SlotLimits, VmmInfo, Volume};
 use drover_proto::{ApiError, Code};
 use tokio::sync::{Mutex, OnceCell, watch};
-use tokio::time::timeout;
+use tokio::time::{sleep, timeout};
 use tonic::{Response, Status};
 
 use super::id::VmmId;
@@ -20,6 +20,8 @@ use crate::host::store::{is_restored, was_granted};
 pub const VMM_CALL_TIMEOUT: Duration = Duration::from_secs(2);
 /// Time limit of a call that must succeed even on an overloaded host.
 const VMM_SLOW_CALL_TIMEOUT: Duration = Duration::from_secs(20);
+/// Pause after a setting that the VMM did not accept.
+const RETRY_INTERVAL: Duration = Duration::from_millis(100);
 
 /// The state of the last grant that was sent to a VMM.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -108,6 +110,24 @@ impl VmmHandle {
             id,
             folder,
         })
+    }
+
+    /// Calls `correct` until it succeeds, and again after each change of `desired` or the info. Never returns.
+    pub(crate) async fn follow<T, F>(&self, what: &str, desired: &watch::Sender<T>, correct: impl Fn() -> F)
+    where
+        F: Future<Output = Result<(), ApiError>>,
+    {
+        let (mut desired, mut info) = (desired.subscribe(), self.info.subscribe());
+        loop {
+            while let Err(fault) = correct().await {
+                tracing::debug!(vmm = %self.id, "the VMM did not accept its {what}: {fault}");
+                sleep(RETRY_INTERVAL).await;
+            }
+            tokio::select! {
+                _ = desired.changed() => {}
+                _ = info.changed() => {}
+            }
+        }
     }
 
     /// The last info, if the VMM ever answered.

@@ -11,7 +11,7 @@ use prost::Message;
 
 use crate::api::Shared;
 use crate::api::auth::visible::Visible;
-use crate::api::memory::availability::{Gap, availability};
+use crate::api::memory::availability::{Gap, availability, name_of};
 
 /// Default and maximum number of events in one response.
 const EVENTS_DEFAULT: usize = 500;
@@ -108,10 +108,6 @@ pub(crate) fn cluster(api: &Shared, with_spare: bool) -> Cluster {
         ca_until_s: api.consensus.certificates().ca_s,
         renews_certificates,
     }
-}
-
-pub(crate) fn name_of(host: &Host) -> &str {
-    host.spec.as_ref().map_or("", |spec| spec.name.as_str())
 }
 
 /// Returns the host with its VMs' resource usage and the last reported status of its pools and keeper.

@@ -22,9 +22,9 @@ use tokio::time::timeout;
 use tonic::{Response, Status};
 
 use crate::api::calls::on_leader::Call;
-use crate::api::calls::shown::{name_of, not_found};
+use crate::api::calls::shown::not_found;
 use crate::api::guests::console::{VmLocation, agent, agent_answer};
-use crate::api::memory::availability;
+use crate::api::memory::availability::{self, name_of};
 use crate::consensus::log_time::wall_ms;
 use crate::machine_ip::machine_ip;
 

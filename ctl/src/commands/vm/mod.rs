@@ -442,9 +442,7 @@ impl Goal {
 
 /// Whether the cluster will start a failed VM again by itself.
 fn restarts(vm: &v1::Vm) -> bool {
-    vm.spec
-        .as_ref()
-        .is_some_and(|spec| spec.restart() == v1::RestartPolicy::OnFailure)
+    super::volume_move::highly_available_spec(vm).is_some()
 }
 
 async fn wait_and_report(session: &Session, args: &VmActionArgs, accepted: v1::Vm, goal: Goal) -> Result<()> {

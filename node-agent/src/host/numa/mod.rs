@@ -16,8 +16,8 @@ mod topology;
 use std::collections::BTreeMap;
 use std::fs;
 use std::path::Path;
-use std::sync::{Mutex, MutexGuard, PoisonError};
 
+use parking_lot::Mutex;
 use serde::Deserialize;
 
 pub(crate) use self::binding::{Binding, has_memory_policy};
@@ -49,10 +49,6 @@ impl Size {
 pub(crate) struct Placements(Mutex<BTreeMap<VmmId, Guest>>);
 
 impl Placements {
-    fn guests(&self) -> MutexGuard<'_, BTreeMap<VmmId, Guest>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Chooses one of `nodes` for a VMM that is about to start in `folder`, or none.
     pub(crate) fn place(&self, nodes: &[Node], id: &VmmId, folder: &Path, size: Size) -> Option<Binding> {
         let node = self.reserve(nodes, id, size)?;
@@ -64,7 +60,7 @@ impl Placements {
     }
 
     fn reserve<'a>(&self, nodes: &'a [Node], id: &VmmId, size: Size) -> Option<&'a Node> {
-        let mut guests = self.guests();
+        let mut guests = self.0.lock();
         // Both VMMs of an upgrade share the guest memory, so they count once, and the new VMM uses the old one's node.
         let by_vm: BTreeMap<&str, Guest> = guests
             .iter()
@@ -91,7 +87,7 @@ impl Placements {
         match serde_json::from_str::<Size>(&read("config.json")) {
             Ok(size) => {
                 let node = read(NODE_FILE).parse().ok();
-                self.guests().insert(id.clone(), guest(size, node));
+                self.0.lock().insert(id.clone(), guest(size, node));
             }
             Err(error) => tracing::warn!(vmm = %id, "its size is unknown for NUMA placement: {error}"),
         }
@@ -99,7 +95,7 @@ impl Placements {
 
     /// Releases the reservation of a VMM that has exited or could not be started.
     pub(crate) fn remove(&self, id: &VmmId) {
-        self.guests().remove(id);
+        self.0.lock().remove(id);
     }
 }
 

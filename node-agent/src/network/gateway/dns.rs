@@ -6,9 +6,10 @@
 use std::collections::HashMap;
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpSocket, TcpStream, UdpSocket};
 use tokio::sync::watch;
@@ -185,11 +186,7 @@ async fn resolve(message: &[u8], guest: IpAddr, resolver: &Resolver, by_tcp: boo
     if own.is_some() {
         return own;
     }
-    if !quota
-        .lock()
-        .unwrap_or_else(PoisonError::into_inner)
-        .take(guest, Instant::now())
-    {
+    if !quota.lock().take(guest, Instant::now()) {
         return Some(query.failure());
     }
     let upstream = zone.borrow().upstream.clone();

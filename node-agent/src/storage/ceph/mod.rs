@@ -24,10 +24,11 @@ mod tracking;
 mod volumes;
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use drover_proto::v1::{self, PoolStatus};
+use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio::task::{JoinSet, spawn_blocking};
 use tokio::time::sleep;
@@ -53,13 +54,9 @@ pub struct CephPools {
 }
 
 impl CephPools {
-    fn pools(&self) -> MutexGuard<'_, BTreeMap<String, Watched>> {
-        self.pools.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Replaces the pools. Needs a Tokio runtime.
     pub fn set(&self, desired: impl Iterator<Item = CephPool>) {
-        let mut pools = self.pools();
+        let mut pools = self.pools.lock();
         let mut before = std::mem::take(&mut *pools);
         for pool in desired {
             let known = before.remove(&pool.name).filter(|known| known.pool == pool);
@@ -78,12 +75,12 @@ impl CephPools {
 
     /// The pool of this name.
     pub fn get(&self, name: &str) -> Option<CephPool> {
-        self.pools().get(name).map(|watched| watched.pool.clone())
+        self.pools.lock().get(name).map(|watched| watched.pool.clone())
     }
 
     /// The status of each pool that has been checked, sorted by name.
     pub fn statuses(&self) -> Vec<PoolStatus> {
-        let pools = self.pools();
+        let pools = self.pools.lock();
         pools
             .values()
             .filter_map(|pool| pool.status.borrow().clone())
@@ -92,7 +89,12 @@ impl CephPools {
 
     /// Waits until each pool was checked.
     pub async fn checked(&self) {
-        let statuses: Vec<_> = self.pools().values().map(|pool| pool.status.clone()).collect();
+        let statuses: Vec<_> = self
+            .pools
+            .lock()
+            .values()
+            .map(|pool| pool.status.clone())
+            .collect();
         for mut status in statuses {
             // An error means that the pool was removed.
             let _ = status.wait_for(Option::is_some).await;

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::io;
 use std::path::Path;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use drover_pki::Link;
@@ -13,6 +13,7 @@ use drover_proto::v1::{HostSpec, LookAtExportResponse};
 use drover_proto::{ApiError, Code};
 use drover_vmm_config::Config as VmmConfig;
 use hyper_util::rt::TokioIo;
+use parking_lot::Mutex;
 use tokio::process::Child;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep};
@@ -69,12 +70,8 @@ impl LinuxProcesses {
         }
     }
 
-    fn children(&self) -> MutexGuard<'_, BTreeMap<VmmId, (u32, Option<Child>)>> {
-        self.children.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     async fn pid_of(&self, vmm: &VmmHandle) -> io::Result<u32> {
-        let child = self.children().get(&vmm.id).map(|(pid, _)| *pid);
+        let child = self.children.lock().get(&vmm.id).map(|(pid, _)| *pid);
         if let Some(pid) = child {
             return Ok(pid);
         }
@@ -163,7 +160,7 @@ impl Processes for LinuxProcesses {
         })?;
         tracing::info!(vmm = %vmm.id, pid = child.id(), "started");
         let pid = child.id().unwrap_or(0);
-        self.children().insert(vmm.id.clone(), (pid, Some(child)));
+        self.children.lock().insert(vmm.id.clone(), (pid, Some(child)));
         Ok(())
     }
 
@@ -185,13 +182,14 @@ impl Processes for LinuxProcesses {
 
     async fn wait_for_exit(&self, vmm: &VmmHandle) -> Exit {
         let child = self
-            .children()
+            .children
+            .lock()
             .get_mut(&vmm.id)
             .and_then(|(_, child)| child.take());
         let (how, lock) = match child {
             Some(mut child) => {
                 let ended = child.wait().await;
-                self.children().remove(&vmm.id);
+                self.children.lock().remove(&vmm.id);
                 match ended {
                     Ok(status) => (status.to_string(), None),
                     Err(error) => (format!("waiting for it failed: {error}"), None),

@@ -4,9 +4,7 @@
 //! a VMM's actions run one at a time, and one of them may be blocked by a hung disk.
 
 use drover_proto::v1::{SetBandwidthRequest, VmDesired, VmRole, VmmInfo};
-use tokio::time::sleep;
 
-use super::reporting::REPORT_RETRY_INTERVAL;
 use crate::vmm::handle::{VmmHandle, call_vmm};
 
 /// The desired bandwidth limit of the VMM's outgoing migration.
@@ -31,23 +29,13 @@ fn differs(desired: &SetBandwidthRequest, info: &VmmInfo) -> bool {
 
 /// Corrects the VMM's limit whenever it differs. Never returns.
 pub(super) async fn follow_bandwidth(vmm: &VmmHandle) {
-    let (mut desired, mut info) = (vmm.desired_bandwidth.subscribe(), vmm.info.subscribe());
-    loop {
-        let due = {
-            let request = desired.borrow_and_update().clone();
-            let info = info.borrow_and_update();
-            request.filter(|request| info.as_ref().is_some_and(|info| differs(request, info)))
-        };
-        if let Some(request) = due
-            && let Err(fault) = call_vmm(vmm.client.clone().set_bandwidth(request)).await
-        {
-            tracing::debug!(vmm = %vmm.id, "the VMM did not accept the bandwidth limit: {fault}");
-            sleep(REPORT_RETRY_INTERVAL).await;
-            continue;
+    let correct = || async move {
+        let desired = vmm.desired_bandwidth.borrow().clone();
+        let due = desired.filter(|request| vmm.newest_info().is_some_and(|info| differs(request, &info)));
+        if let Some(request) = due {
+            call_vmm(vmm.client.clone().set_bandwidth(request)).await?;
         }
-        tokio::select! {
-            _ = desired.changed() => {}
-            _ = info.changed() => {}
-        }
-    }
+        Ok(())
+    };
+    vmm.follow("bandwidth", &vmm.desired_bandwidth, correct).await;
 }

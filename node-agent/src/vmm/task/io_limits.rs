@@ -5,9 +5,7 @@
 
 use drover_proto::v1::{IoLimits, SlotLimit, SlotLimits, VmDesired, VmSpec};
 use drover_proto::{ApiError, slots};
-use tokio::time::sleep;
 
-use super::reporting::REPORT_RETRY_INTERVAL;
 use crate::reconcile::with_slots;
 use crate::vmm::handle::{VmmHandle, call_vmm};
 
@@ -54,15 +52,6 @@ pub(super) async fn correct(vmm: &VmmHandle) -> Result<(), ApiError> {
 
 /// Corrects the limits after every change. Never returns.
 pub(super) async fn follow(vmm: &VmmHandle) {
-    let (mut desired, mut info) = (vmm.desired_io_limits.subscribe(), vmm.info.subscribe());
-    loop {
-        while let Err(fault) = correct(vmm).await {
-            tracing::debug!(vmm = %vmm.id, "the VMM did not accept its I/O limits: {fault}");
-            sleep(REPORT_RETRY_INTERVAL).await;
-        }
-        tokio::select! {
-            _ = desired.changed() => {}
-            _ = info.changed() => {}
-        }
-    }
+    vmm.follow("I/O limits", &vmm.desired_io_limits, || correct(vmm))
+        .await;
 }

@@ -9,7 +9,6 @@ use drover_proto::ApiError;
 use drover_proto::v1::{NicLink, NicLinks, VmDesired, VmNic};
 use tokio::time::sleep;
 
-use super::reporting::REPORT_RETRY_INTERVAL;
 use crate::network::desired_for;
 use crate::vmm::handle::{VmmHandle, call_vmm};
 
@@ -90,18 +89,7 @@ async fn set(vmm: &VmmHandle, links: Vec<NicLink>) -> Result<(), ApiError> {
 
 /// Corrects the links after every change. Never returns.
 pub(super) async fn follow(vmm: &VmmHandle) {
-    let (mut desired, mut info) = (vmm.desired_links.subscribe(), vmm.info.subscribe());
-    loop {
-        if let Err(fault) = correct(vmm).await {
-            tracing::debug!(vmm = %vmm.id, "the VMM did not accept the links of its NICs: {fault}");
-            sleep(REPORT_RETRY_INTERVAL).await;
-            continue;
-        }
-        tokio::select! {
-            _ = desired.changed() => {}
-            _ = info.changed() => {}
-        }
-    }
+    vmm.follow("NIC links", &vmm.desired_links, || correct(vmm)).await;
 }
 
 #[cfg(test)]

@@ -128,7 +128,7 @@ fn listed<'a>(names: impl IntoIterator<Item = &'a str>) -> String {
     )
 }
 
-fn name_of(host: &Host) -> &str {
+pub(crate) fn name_of(host: &Host) -> &str {
     host.spec.as_ref().map_or("", |spec| spec.name.as_str())
 }
 

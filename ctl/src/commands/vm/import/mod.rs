@@ -18,7 +18,7 @@ use clap::Args;
 use drover_ovf::Choice;
 use drover_proto::{Code, rpc, v1};
 use drover_views::requests::NewNic;
-use drover_views::{BootMode, BytesView, VmView};
+use drover_views::{BootMode, VmView};
 use serde::Serialize;
 use tokio::io::AsyncReadExt;
 
@@ -191,11 +191,7 @@ async fn verify(session: &Session, source: &mut Source) -> Result<()> {
             return Ok(verifier.finish()?);
         }
         verifier.update(&block[..count]);
-        let progress = BytesView {
-            bytes_done: member.extent.bytes - content.limit(),
-            bytes_total: member.extent.bytes,
-        };
-        bar.show(&what, Some(progress));
+        bar.show_bytes(&what, member.extent.bytes - content.limit(), member.extent.bytes);
     }
 }
 

@@ -10,7 +10,6 @@ use std::path::{Path, PathBuf};
 
 use drover_ovf::{Package, check_archive_start};
 use drover_proto::space::{Guard, Space};
-use drover_views::BytesView;
 use flate2::bufread::MultiGzDecoder;
 
 use crate::bar::Bar;
@@ -81,10 +80,7 @@ fn unpack(path: &Path, mut packed: &File, bar: &mut Bar) -> Result<File> {
                 .map_err(|error| unwritable(&error))?;
         }
         at += count as u64;
-        let progress = BytesView {
-            bytes_done: packed.stream_position().map_err(unreadable)?,
-            bytes_total,
-        };
-        bar.show("unpacking", Some(progress));
+        let bytes_done = packed.stream_position().map_err(unreadable)?;
+        bar.show_bytes("unpacking", bytes_done, bytes_total);
     }
 }
