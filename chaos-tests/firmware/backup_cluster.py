@@ -8,8 +8,8 @@ from machine import until
 from shell_guest import GUEST_PATIENCE_S, INTERVAL_S, Shell
 from vms import Vm
 
-# The first feature level with backups.
-LEVEL = 3
+# The first feature level with all options of backups.
+LEVEL = 4
 
 
 def remove_spare_hosts(vm: Vm, spare: tuple[str, ...]) -> None:

@@ -21,7 +21,9 @@ pub(crate) fn time_zone(name: &str) -> Result<TimeZone, ApiError> {
     if name.is_empty() || name == "UTC" {
         return Ok(TimeZone::UTC);
     }
-    TimeZone::get(name).map_err(|_| {
+    // The library accepts "Etc/Unknown", and treats it like UTC.
+    let zone = TimeZone::get(name).ok().filter(|zone| !zone.is_unknown());
+    zone.ok_or_else(|| {
         let message = format!(
             "unknown time zone {}, expected one such as Europe/Berlin or UTC",
             quoted(name)

@@ -238,7 +238,7 @@ fn has_memory(store: &dyn LogStore) -> Result<bool, StorageError> {
 /// Runs the leader's backup tasks. They start only once the cluster has a backup store.
 async fn run_backups(consensus: Consensus, api: Api) {
     consensus.first_backup_store().await;
-    join(reconcile::run_backups(consensus), api.back_up_cluster()).await;
+    join(reconcile::run_backups(consensus), api.run_store_tasks()).await;
 }
 
 /// Records in the data folder that the log has entries, so that a later loss of the data is detected.

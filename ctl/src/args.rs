@@ -395,6 +395,7 @@ mod tests {
             "ctl backup policy create p --store far --at 02:00 --keep daily=7,daily=1",
             "ctl backup policy create p --store far --at 02:00 --keep days=7",
             "ctl backup restore web",
+            "ctl backup restore web@latest --volume data --as copy",
             "ctl backup restore web@latest --keep-identity",
             "ctl backup restore web@latest --network lan",
             "ctl backup attach web@latest",

@@ -189,6 +189,7 @@ pub fn exit_for(code: Code) -> Exit {
         | Code::UserExists
         | Code::BackupNameTaken
         | Code::StoreInUse
+        | Code::BackupProtected
         | Code::RepositoryLocked
         | Code::QuotaExceeded
         | Code::Changed

@@ -26,6 +26,11 @@ fn mib_bounds(text: &str) -> Option<(u64, u64)> {
         "t" | "tb" | "tib" => 1 << 20,
         _ => return None,
     };
+    product_bounds(number, mib_per_unit)
+}
+
+/// Multiplies a decimal number, and rounds down and up. `None` if it is malformed, zero or too large.
+fn product_bounds(number: &str, factor: u64) -> Option<(u64, u64)> {
     let (whole, fraction) = number.split_once('.').unwrap_or((number, "0"));
     if fraction.is_empty() {
         return None;
@@ -33,12 +38,12 @@ fn mib_bounds(text: &str) -> Option<(u64, u64)> {
     // Long multiplication from the last digit, which is exact for any number of digits.
     let (mut carry, mut has_remainder) = (0, false);
     for digit in fraction.chars().rev() {
-        let product = u64::from(digit.to_digit(10)?) * mib_per_unit + carry;
+        let product = u64::from(digit.to_digit(10)?) * factor + carry;
         carry = product / 10;
         has_remainder |= carry * 10 < product;
     }
     let whole: u64 = whole.parse().ok()?;
-    let down = whole.checked_mul(mib_per_unit)?.checked_add(carry)?;
+    let down = whole.checked_mul(factor)?.checked_add(carry)?;
     let up = down.checked_add(u64::from(has_remainder))?;
     (up > 0).then_some((down, up))
 }
@@ -99,6 +104,26 @@ pub fn parse_bandwidth_limit(text: &str) -> Result<u64, String> {
     match text.trim() {
         "unlimited" => Ok(0),
         _ => parse_bandwidth(text).map_err(|why| format!("{why}; or unlimited")),
+    }
+}
+
+/// Like [`parse_bandwidth_limit`], for slow links: also takes the unit K, and returns KiB per second, rounded down.
+pub fn parse_bandwidth_limit_kib(text: &str) -> Result<u64, &'static str> {
+    let expected = "expected bytes per second, at least 1KiB, e.g. 800KiB or 1.5MiB; or unlimited";
+    let (number, unit) = split(text.trim().strip_suffix("/s").unwrap_or(text));
+    let kib_per_unit = match unit.to_ascii_lowercase().as_str() {
+        "unlimited" if number.is_empty() => return Ok(0),
+        "kb" | "mb" | "gb" if unit.ends_with('b') => {
+            return Err("expected bytes per second, not bits, e.g. 800KiB");
+        }
+        "k" | "kb" | "kib" => 1,
+        "" | "m" | "mb" | "mib" => 1 << 10,
+        "g" | "gb" | "gib" => 1 << 20,
+        _ => return Err(expected),
+    };
+    match product_bounds(number, kib_per_unit) {
+        Some((kib @ 1.., _)) => Ok(kib),
+        _ => Err(expected),
     }
 }
 
@@ -167,6 +192,16 @@ pub fn instant(unix_ms: u64) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_limit_in_kib_is_rounded_down_and_never_to_unlimited() {
+        for (text, kib) in [("800KiB/s", 800), ("1.2M", 1228), ("2", 2048), ("unlimited", 0)] {
+            assert_eq!(parse_bandwidth_limit_kib(text), Ok(kib), "{text}");
+        }
+        for text in ["", "0", "0.5K", "10Mb", "10Mbit", "-1", "99999999999999999G"] {
+            assert!(parse_bandwidth_limit_kib(text).is_err(), "{text}");
+        }
+    }
 
     #[test]
     fn tokens_are_valid_for_days() {

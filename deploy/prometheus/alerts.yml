@@ -186,6 +186,33 @@ groups:
         annotations:
           summary: "The last backup of {{ $value }} VMs to store {{ $labels.store }} has failed; ctl backup status says why."
           runbook: docs/runbooks/alerts.md#droverbackupsfailed
+      - alert: DroverBackupsDamaged
+        expr: max without (instance) (drover_backup_damaged_vms) > 0
+        labels: { severity: critical }
+        annotations:
+          summary: "Backups of {{ $value }} VMs in store {{ $labels.store }} are damaged or missing; ctl backup status names them."
+          runbook: docs/runbooks/alerts.md#droverbackupsdamaged
+      - alert: DroverBackupStoreFailed
+        expr: max without (instance) (drover_backup_store_failed) > 0
+        for: 15m
+        labels: { severity: critical }
+        annotations:
+          summary: "The leader cannot open backup store {{ $labels.store }}, so nothing can be restored from it."
+          runbook: docs/runbooks/alerts.md#droverbackupstorefailed
+      - alert: DroverBackupsUnscheduled
+        expr: max without (instance) (drover_backup_unscheduled_vms) > 0
+        for: 15m
+        labels: { severity: warning }
+        annotations:
+          summary: "{{ $value }} VMs had scheduled backups in store {{ $labels.store }}, but no active policy selects them now."
+          runbook: docs/runbooks/alerts.md#droverbackupsunscheduled
+      - alert: DroverBackupsDegraded
+        expr: max without (instance) (drover_backup_degraded_vms) > 0
+        for: 15m
+        labels: { severity: warning }
+        annotations:
+          summary: "The last backup of {{ $value }} VMs in store {{ $labels.store }} is weaker than was asked for; ctl backup status says why."
+          runbook: docs/runbooks/alerts.md#droverbackupsdegraded
       - alert: DroverBackupMaintenanceFailed
         expr: max without (instance) (drover_backup_maintenance_failed_vms) > 0
         for: 15m

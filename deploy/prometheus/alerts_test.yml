@@ -376,6 +376,10 @@ tests:
     input_series:
       - { series: 'drover_backup_overdue_vms{cluster="prod",instance="c1",store="far"}', values: "0x10 2x30" }
       - { series: 'drover_backup_failed_vms{cluster="prod",instance="c1",store="far"}', values: "0x10 3x30" }
+      - { series: 'drover_backup_damaged_vms{cluster="prod",instance="c1",store="far"}', values: "0x10 6x30" }
+      - { series: 'drover_backup_store_failed{cluster="prod",instance="c1",store="far"}', values: "0x10 1x30" }
+      - { series: 'drover_backup_unscheduled_vms{cluster="prod",instance="c1",store="far"}', values: "0x10 7x30" }
+      - { series: 'drover_backup_degraded_vms{cluster="prod",instance="c1",store="far"}', values: "0x10 8x30" }
       - { series: 'drover_backup_maintenance_failed_vms{cluster="prod",instance="c1",store="far"}', values: "0x10 4x30" }
       - { series: 'drover_backup_untracked_blocks{cluster="prod",instance="c1",store="far"}', values: "0x10 5x30" }
       - { series: 'drover_backup_cluster_age_seconds{cluster="prod",instance="c1",store="far"}', values: "10200+60x40" }
@@ -398,6 +402,38 @@ tests:
             exp_annotations:
               summary: "The last backup of 3 VMs to store far has failed; ctl backup status says why."
               runbook: docs/runbooks/alerts.md#droverbackupsfailed
+      - { alertname: DroverBackupsDamaged, eval_time: 9m }
+      - alertname: DroverBackupsDamaged
+        eval_time: 12m
+        exp_alerts:
+          - exp_labels: { severity: critical, cluster: prod, store: far }
+            exp_annotations:
+              summary: "Backups of 6 VMs in store far are damaged or missing; ctl backup status names them."
+              runbook: docs/runbooks/alerts.md#droverbackupsdamaged
+      - { alertname: DroverBackupStoreFailed, eval_time: 20m }
+      - alertname: DroverBackupStoreFailed
+        eval_time: 30m
+        exp_alerts:
+          - exp_labels: { severity: critical, cluster: prod, store: far }
+            exp_annotations:
+              summary: "The leader cannot open backup store far, so nothing can be restored from it."
+              runbook: docs/runbooks/alerts.md#droverbackupstorefailed
+      - { alertname: DroverBackupsUnscheduled, eval_time: 20m }
+      - alertname: DroverBackupsUnscheduled
+        eval_time: 30m
+        exp_alerts:
+          - exp_labels: { severity: warning, cluster: prod, store: far }
+            exp_annotations:
+              summary: "7 VMs had scheduled backups in store far, but no active policy selects them now."
+              runbook: docs/runbooks/alerts.md#droverbackupsunscheduled
+      - { alertname: DroverBackupsDegraded, eval_time: 20m }
+      - alertname: DroverBackupsDegraded
+        eval_time: 30m
+        exp_alerts:
+          - exp_labels: { severity: warning, cluster: prod, store: far }
+            exp_annotations:
+              summary: "The last backup of 8 VMs in store far is weaker than was asked for; ctl backup status says why."
+              runbook: docs/runbooks/alerts.md#droverbackupsdegraded
       - { alertname: DroverBackupMaintenanceFailed, eval_time: 20m }
       - alertname: DroverBackupMaintenanceFailed
         eval_time: 30m

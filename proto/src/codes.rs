@@ -72,6 +72,16 @@ codes! {
     BackupInterrupted = "backup_interrupted", FailedPrecondition;
     /// The machine lacks `drover-backup` or `restic`, or its agent or the VM's VMM is too old for backups.
     BackupUnsupported = "backup_unsupported", FailedPrecondition;
+    /// The backup store's server cannot honour a setting, such as Object Lock.
+    StoreUnsuitable = "store_unsuitable", FailedPrecondition;
+    /// The backup is protected from deletion.
+    BackupProtected = "backup_protected", FailedPrecondition;
+    /// A warning: the backup restores, but lacks a freeze, an audit or an image.
+    BackupDegraded = "backup_degraded", FailedPrecondition;
+    /// A warning: the VM's scheduled backups are overdue or have ended.
+    BackupStale = "backup_stale", FailedPrecondition;
+    /// A note of an operation: a part of a restored disk was unreadable, and contains zeros.
+    RangeZeroed = "range_zeroed", FailedPrecondition;
     /// No such volume.
     VolumeNotFound = "volume_not_found", NotFound;
     /// The host does not have the pool, or no host has it.

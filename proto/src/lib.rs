@@ -2,6 +2,7 @@
 //! entries, and the stable error codes. The `.proto` files are append-only.
 
 pub mod backup_file;
+pub mod backups;
 pub mod boot;
 pub mod codes;
 pub mod console;

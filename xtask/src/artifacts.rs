@@ -93,11 +93,10 @@ pub fn build_plain(with_backups: bool) -> Outcome<Plain> {
     })
 }
 
-/// Builds the program that measures, as the tests build it, and the probe.
-pub fn build_bench() -> Outcome<(PathBuf, PathBuf)> {
+/// Builds the program that measures, as the tests build it.
+pub fn build_bench() -> Outcome<PathBuf> {
     build_programs(["drover-bench"])?;
-    let target = target_dir()?;
-    Ok((target.join("debug/drover-bench"), build_probe(&target)?))
+    Ok(target_dir()?.join("debug/drover-bench"))
 }
 
 /// Builds the probe guest.
@@ -125,9 +124,10 @@ pub fn build_installed(vmm_alone: bool) -> Outcome<PathBuf> {
     build_release(&all, if vmm_alone { &[VMM] } else { &all })
 }
 
-/// Like [`build_installed`], for the VMM and the backup worker.
-pub fn build_backup() -> Outcome<PathBuf> {
-    build_release(&[&DAEMONS[..], &[CTL, BACKUP]].concat(), &[VMM, BACKUP])
+/// Like [`build_installed`], for the backup worker, and on request the VMM.
+pub fn build_backup(with_vmm: bool) -> Outcome<PathBuf> {
+    let programs: &[Daemon] = if with_vmm { &[VMM, BACKUP] } else { &[BACKUP] };
+    build_release(&[&DAEMONS[..], &[CTL, BACKUP]].concat(), programs)
 }
 
 /// Like [`build_installed`], for `drover-scale` and the programs that it starts.

@@ -9,7 +9,7 @@ use std::os::unix::process::CommandExt;
 use std::process::Command;
 
 use crate::Outcome;
-use crate::artifacts::{build_backup, build_bench, build_installed, build_scale};
+use crate::artifacts::{build_backup, build_bench, build_installed, build_probe, build_scale, target_dir};
 use crate::setup::{Need, is_root, kvm_problem, prepare};
 use crate::tool::{ROOT, ask, command, typed};
 
@@ -25,6 +25,8 @@ const BENCHMARKS: [(&str, &[&str]); 13] = [
             "--pairs",
             "--size-mib",
             "--increments",
+            "--vms",
+            "--seconds",
             "--binaries",
         ],
     ),
@@ -87,7 +89,9 @@ usage: cargo xtask bench migration|storage|backup|failover|drain|api|scale|vmm|d
                    and clones of a stopped VM's disk (move-offline, clone-xfs, clone-ceph), requests on Ceph
                    (rbd-read-1, rbd-read-32, rbd-write-32), and a failover on Ceph (rbd-failover)
   backup           backups and restores beside restic and QEMU (parts full, increment, restore), a restore after many
-                   increments (history), the worker's memory for 1 TiB (sparse), and the cost of tracking (iops, blackout)
+                   increments (history), the worker's memory for 1 TiB (sparse), and the cost of tracking (iops, blackout);
+                   without KVM: a large store far away (listing), a restore whose store is away (outage), and eight backups
+                   over 10 Mbit/s (slow-link)
   failover         freezes and restarts in outages (rows controllers, agent, first-link, second-link, leader, leader-2s), a
                    keeper's memory (keeper-memory), and the time until a dead host's 20 VMs run elsewhere (dead-host, dead-host-2s)
   drain            a host with 10 writing guests that is emptied, beside their migrations one by one
@@ -127,9 +131,11 @@ usage: cargo xtask bench migration|storage|backup|failover|drain|api|scale|vmm|d
   --size-mib N     backup: the size of the disk, 8192 by default; disk: 2048
   --folder DIR     disk: a folder on the storage to measure, /var/tmp by default
   --increments N   backup: increments before the last restore, 100 by default
+  --vms N          backup: VMs in the listed store, 500 by default
   --hosts N        scale: simulated hosts, 1000 by default
   --policies N     scale: networks whose VMs get a firewall policy, all by default
-  --seconds N      scale: length of the steady load, 600 by default; failover: length of every outage; disk: of a run, 2
+  --seconds N      scale: length of the steady load, 600 by default; failover: length of every outage; disk: of a run, 2;
+                   backup: of the outage, 300
   --runs N         the others: runs of each side a row, or hosts that die, 5 by default; firewall, firmware, storage: 3;
                    backup, limits: 1";
 
@@ -147,23 +153,31 @@ pub fn run(words: &[&str]) -> Outcome<()> {
         return Err("The benchmark makes network namespaces: run it as root.".to_owned());
     }
     let of_firmware = words[0] == "firmware";
-    if !of_firmware && let Some(problem) = kvm_problem() {
+    let has_vm = needs_vm(words[0], &options);
+    if has_vm
+        && !of_firmware
+        && let Some(problem) = kvm_problem()
+    {
         return Err(problem);
     }
     prepare(match words[0] {
         "firmware" => Need::AllTests,
-        "backup" => Need::BackupPeers,
+        "backup" if has_vm => Need::BackupPeers,
+        "backup" => Need::Building,
         _ => Need::Tests,
     })?;
     let iso = of_firmware.then(build_grub_iso).transpose()?;
     let peer = needs_qemu(words[0], &options).then(qemu::recent).transpose()?;
-    let (program, probe) = build_bench()?;
+    let program = build_bench()?;
     let of_cluster = ["migration", "storage", "failover", "drain", "api"].contains(&words[0]);
     let mut bench = Command::new(program);
-    bench.args(words).arg("--probe").arg(probe);
+    bench.args(words);
+    if has_vm {
+        bench.arg("--probe").arg(build_probe(&target_dir()?)?);
+    }
     if options.iter().all(|(name, _)| *name != "--binaries") {
         let binaries = match words[0] {
-            "backup" => build_backup()?,
+            "backup" => build_backup(has_vm)?,
             _ => build_installed(!of_cluster)?,
         };
         bench.arg("--binaries").arg(binaries);
@@ -188,6 +202,14 @@ fn exec(mut bench: Command) -> Outcome<()> {
 fn build_grub_iso() -> Outcome<String> {
     let script = format!("{ROOT}/chaos-tests/firmware/guests/build.sh");
     Ok(ask(&mut command(script, &["grub.iso"]))?.trim().to_owned())
+}
+
+/// Whether a benchmark with these options starts a VM.
+fn needs_vm(benchmark: &str, options: &[(&str, &str)]) -> bool {
+    let only = options.iter().filter(|(name, _)| *name == "--only");
+    let parts: Vec<_> = only.flat_map(|(_, parts)| parts.split(',')).collect();
+    let needs_none = |part: &&str| ["listing", "outage", "slow-link"].contains(part);
+    benchmark != "backup" || parts.is_empty() || !parts.iter().all(needs_none)
 }
 
 /// Whether a recent QEMU must be found for a benchmark with these options.
@@ -228,6 +250,13 @@ fn check<'a>(words: &[&'a str]) -> Outcome<Vec<(&'a str, &'a str)>> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn only_the_backup_parts_with_a_remote_store_need_no_vm() {
+        assert!(!needs_vm("backup", &[("--only", "outage,slow-link")]));
+        assert!(needs_vm("backup", &[("--only", "listing,full")]));
+        assert!(needs_vm("backup", &[]));
+    }
 
     #[test]
     fn qemu_is_searched_only_for_a_race_that_names_none() {

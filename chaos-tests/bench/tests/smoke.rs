@@ -33,6 +33,10 @@ fn bench(words: &[&str]) -> Option<Done> {
     ]) {
         return None;
     }
+    Some(run(words))
+}
+
+fn run(words: &[&str]) -> Done {
     let program = Path::new(env!("CARGO_BIN_EXE_drover-bench"));
     let target: PathBuf = program
         .ancestors()
@@ -55,11 +59,11 @@ fn bench(words: &[&str]) -> Option<Done> {
         .unwrap();
     let said = String::from_utf8_lossy(&output.stderr);
     assert!(output.status.success(), "{said}");
-    Some(Done {
+    Done {
         table: String::from_utf8_lossy(&output.stdout).into_owned(),
         json: serde_json::from_slice(&std::fs::read(json).unwrap()).unwrap(),
         dir,
-    })
+    }
 }
 
 /// Both sides have each figure of the row, which is the first, in their medians, and the ratio of it.
@@ -301,11 +305,37 @@ fn a_disk_moved_by_each_side_gives_times_and_stays_thin() {
 }
 
 #[test]
+fn backups_with_a_remote_store_need_no_vm() {
+    if !require(&[Capability::Namespaces]) {
+        return;
+    }
+    let parts = "--only=listing,outage,slow-link";
+    let done = run(&["backup", parts, "--size-mib=32", "--vms=2", "--seconds=1"]);
+    let rows = done.json["comparisons"].as_array().unwrap();
+    let names: Vec<_> = rows.iter().map(|row| row["name"].as_str().unwrap()).collect();
+    assert_eq!(
+        names,
+        [
+            "listing-time",
+            "restore-start",
+            "outage-bytes",
+            "slow-link-backups"
+        ]
+    );
+    assert!(
+        rows[2]["ratio"].as_f64() >= Some(1.0) && rows[3]["ours"] == 8.0,
+        "{}",
+        done.table
+    );
+}
+
+#[test]
 fn backups_of_a_small_disk_give_every_row() {
     if !require(&[Capability::Restic, Capability::QemuUtils]) {
         return;
     }
-    let Some(done) = bench(&["backup", "--size-mib=32", "--increments=2", "--pairs=1"]) else {
+    let parts = "--only=full,increment,restore,history,sparse,iops,blackout";
+    let Some(done) = bench(&["backup", parts, "--size-mib=32", "--increments=2", "--pairs=1"]) else {
         return;
     };
     let comparisons = done.json["comparisons"].as_array().unwrap();

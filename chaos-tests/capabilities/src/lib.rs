@@ -126,6 +126,8 @@ capabilities! {
     Rclone = "rclone",
     /// SeaweedFS is installed, or micromamba can install it.
     S3Server = "s3-server",
+    /// An rclone that serves S3 is installed, or micromamba can install it.
+    RcloneS3 = "rclone-s3",
     /// The program `mmdebstrap`.
     Mmdebstrap = "mmdebstrap",
     /// Archives with the stored data of all releases.
@@ -211,6 +213,7 @@ impl Capability {
             Self::Restic => installed(&["restic"], "restic"),
             Self::Rclone => installed(&["rclone"], "rclone"),
             Self::S3Server => programs::s3_server(),
+            Self::RcloneS3 => programs::rclone_s3(),
             Self::Mmdebstrap => installed(&["mmdebstrap"], "mmdebstrap"),
             Self::ReleasedData => releases::all_data(),
             Self::Dpkg => programs::dpkg(),

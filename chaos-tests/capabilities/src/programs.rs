@@ -77,6 +77,15 @@ pub fn s3_server() -> Probe {
     found.map(drop).ok_or_else(|| missing.to_owned())
 }
 
+pub fn rclone_s3() -> Probe {
+    let serves_s3 =
+        || output(Command::new("rclone").args(["serve", "--help"])).is_ok_and(|help| help.contains(" s3 "));
+    if find("micromamba").is_some() || serves_s3() {
+        return Ok(());
+    }
+    Err("rclone 1.65 or newer is not installed, nor is micromamba, which gets it from conda-forge".to_owned())
+}
+
 pub fn spin() -> Probe {
     installed(&["spin"], "spin")?;
     installed(&["gcc"], "gcc")

@@ -165,13 +165,17 @@ impl Cluster {
 
     /// A cluster for a test that starts no VM. It needs no KVM.
     pub fn without_guests_or_skip(settings: &Settings) -> Option<Self> {
-        if !require(&CLUSTER_NEEDS) {
-            return None;
-        }
-        let mut cluster = Self::launch_controllers(&Setup::of_test(settings, HOSTS, None), false)
-            .expect("the cluster starts");
+        let mut cluster = Self::without_guests_and_hosts_or_skip(settings)?;
         cluster.start_agents();
         Some(cluster)
+    }
+
+    /// The same, but [`Cluster::add_host`] adds the hosts.
+    pub fn without_guests_and_hosts_or_skip(settings: &Settings) -> Option<Self> {
+        require(&CLUSTER_NEEDS).then(|| {
+            Self::launch_controllers(&Setup::of_test(settings, HOSTS, None), false)
+                .expect("the cluster starts")
+        })
     }
 
     /// A cluster of only controllers, with machines for `hosts` hosts; see [`Cluster::add_host`].

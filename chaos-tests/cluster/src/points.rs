@@ -113,6 +113,9 @@ pub const AFTER_DISK_RESTORED: &str = "agent.after_disk_restored";
 /// The agent's points in a backup: once its worker is ready, and once the disks are sent but the stream is not complete.
 pub const BACKUP_DISKS: [&str; 2] = ["agent.before_backup_disks", "agent.after_backup_disks"];
 
+/// The agent's point in the restore of a backup, once its worker has begun to send the first disk.
+pub const RESTORE_DISKS: &str = "agent.before_restore_disks";
+
 /// The VMM's points in a backup: before its instant and during it, and before and after it sends the disks.
 pub const BACKUP_VMM: [&str; 4] = [
     "backup.before_pause",

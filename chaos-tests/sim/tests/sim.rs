@@ -45,6 +45,9 @@ fn the_workload_completes_backups_restores_and_prunes() {
         " backup succeeds",
         " backup-restore succeeds",
         " backup-deletion succeeds",
+        " backup-pruning succeeds",
+        " backup-protection succeeds",
+        " SetVolumeBackup",
     ];
     for first in (1..80).step_by(8) {
         let output = simulate(&[

@@ -2,7 +2,8 @@
 
 use std::fmt;
 
-use drover_proto::v1::{BackupStatus, BackupStore};
+use drover_proto::backups::problem;
+use drover_proto::v1::{BackupStatus, BackupStore, BackupUsage};
 use drover_state::State;
 use prometheus_client::collector::Collector;
 use prometheus_client::encoding::DescriptorEncoder;
@@ -10,31 +11,38 @@ use prometheus_client::encoding::DescriptorEncoder;
 use super::gauges::{Figure, gauges};
 use crate::consensus::Consensus;
 
-/// A backup store and the backup status of each existing VM in that store.
+/// A backup store and the backup status of each VM in that store, including deleted VMs.
 struct Summary {
     store: BackupStore,
     statuses: Vec<BackupStatus>,
     untracked_blocks: u64,
+    usage: Option<BackupUsage>,
     now_ms: u64,
 }
 
 impl Summary {
+    /// Counts only existing VMs.
     fn count(&self, counts: fn(&BackupStatus) -> bool) -> Option<f64> {
-        Some(self.statuses.iter().filter(|status| counts(status)).count() as f64)
+        let existing = self.statuses.iter().filter(|status| !status.vm_deleted);
+        Some(existing.filter(|status| counts(status)).count() as f64)
     }
 
     /// The time between two backups of the cluster's state, in seconds.
     fn cluster_interval(&self) -> Option<f64> {
         let minutes = self.store.cluster_backup_minutes;
-        (minutes > 0).then_some(f64::from(minutes) * 60.0)
+        (minutes > 0 && !self.store.read_only()).then_some(f64::from(minutes) * 60.0)
     }
+}
+
+fn has(status: &BackupStatus, kind: &str) -> bool {
+    status.problems.iter().any(|problem| problem.kind == kind)
 }
 
 fn age_seconds(now_ms: u64, time_ms: u64) -> f64 {
     now_ms.saturating_sub(time_ms) as f64 / 1e3
 }
 
-const FIGURES: [Figure<Summary>; 8] = [
+const FIGURES: [Figure<Summary>; 14] = [
     ("backup_vms", "VMs that have a good backup in a store", |of| {
         of.count(|status| status.last_good.is_some())
     }),
@@ -50,6 +58,40 @@ const FIGURES: [Figure<Summary>; 8] = [
         "backup_maintenance_failed_vms",
         "VMs whose backups are damaged, or could not be pruned or verified",
         |of| of.count(|status| status.maintenance_failure.is_some()),
+    ),
+    (
+        "backup_damaged_vms",
+        "VMs, including deleted ones, that have damaged or missing backups",
+        |of| {
+            let is_hit =
+                |status: &&BackupStatus| has(status, problem::DAMAGED) || has(status, problem::MISSING);
+            Some(of.statuses.iter().filter(is_hit).count() as f64)
+        },
+    ),
+    (
+        "backup_unscheduled_vms",
+        "VMs that had scheduled backups, but that no active policy selects",
+        |of| of.count(|status| has(status, problem::UNSCHEDULED)),
+    ),
+    (
+        "backup_degraded_vms",
+        "VMs whose last backup is weaker than was asked for",
+        |of| of.count(|status| has(status, problem::DEGRADED)),
+    ),
+    (
+        "backup_store_failed",
+        "Whether the leader cannot open a store",
+        |of| Some(f64::from(of.store.failure.is_some())),
+    ),
+    (
+        "backup_stored_bytes",
+        "Size of the backups of the VMs that the cluster knows",
+        |of| Some(of.usage?.stored_bytes as f64),
+    ),
+    (
+        "backup_unused_bytes",
+        "Stored data that no backup needed after the last pruning",
+        |of| Some(of.usage?.unused_bytes as f64),
     ),
     (
         "backup_oldest_age_seconds",
@@ -99,10 +141,10 @@ impl Collector for BackupGauges {
             return Ok(());
         }
         let now_ms = self.consensus.now_ms(&state);
-        let mut statuses = state.backup_statuses(|_, _| true);
-        statuses.retain(|status| !status.vm_deleted);
+        let statuses = state.backup_statuses(|_, _| true);
         if self.of_vms {
-            let ages = statuses.iter().filter_map(|status| {
+            let existing = statuses.iter().filter(|status| !status.vm_deleted);
+            let ages = existing.filter_map(|status| {
                 let labels = [("vm", status.vm.as_str()), ("store", status.store.as_str())];
                 Some((labels, age_seconds(now_ms, status.last_good.as_ref()?.time_ms)))
             });
@@ -120,6 +162,7 @@ impl Collector for BackupGauges {
                 .cloned())
             .collect(),
             untracked_blocks: state.untracked_blocks(&store.name),
+            usage: state.backup_usage(&store.name),
             store: store.clone(),
             now_ms,
         };

@@ -3,6 +3,7 @@
 use std::time::{Duration, Instant};
 
 use drover_proto::v1::command::Kind;
+use drover_state::levels::BACKUP_HEALTH;
 use drover_state::{State, Topic, backup_planner};
 
 use super::{Clock, Reconciler};
@@ -20,10 +21,14 @@ pub(super) struct Backups {
 impl Reconciler for Backups {
     const NAME: &'static str = "backups";
     const PERIOD: Duration = Duration::from_secs(1);
-    const IN_SHUTDOWN: bool = false;
     const TOPIC: Option<Topic> = Some(Topic::Backups);
 
     fn plan(&mut self, state: &State, now: Clock) -> Vec<Kind> {
+        // During a cluster shutdown only users' requests run, such as a cold backup.
+        let is_shut_down = state.shutdown().is_some();
+        if is_shut_down && state.feature_level() < BACKUP_HEALTH {
+            return Vec::new();
+        }
         let with_schedule = self.idle.is_none_or(|(event, since)| {
             event != state.last_event() || now.instant.saturating_duration_since(since) >= SCAN_INTERVAL
         });
@@ -33,6 +38,7 @@ impl Reconciler for Backups {
         }
         let runs = state
             .backup_policies()
+            .filter(|_| !is_shut_down)
             .filter_map(|stored| advance(stored, now.unix_ms));
         commands.extend(runs.map(Kind::AdvanceBackupPolicy));
         commands

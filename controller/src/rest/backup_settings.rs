@@ -3,11 +3,13 @@
 use drover_proto::rpc;
 use drover_proto::v1::controller_server::Controller;
 use drover_proto::v1::{
-    BackupPolicy, BackupStore, DeleteBackupPolicyRequest, ListBackupPoliciesRequest, ListBackupStoresRequest,
-    RemoveBackupStoreRequest, UndeleteBackupStoreRequest,
+    BackupPolicy, BackupStore, CheckBackupStoreRequest, DeleteBackupPolicyRequest, ListBackupPoliciesRequest,
+    ListBackupStoresRequest, RemoveBackupStoreRequest, UndeleteBackupStoreRequest,
 };
 use drover_views::requests::{BackupPolicySettings, BackupStoreSettings};
-use drover_views::{BackupPolicyView, BackupStoreView, UndeletedFilesView};
+use drover_views::{BackupPolicyView, BackupStoreView, HostChecksView, UndeletedFilesView};
+use serde::Deserialize;
+use utoipa::IntoParams;
 use utoipa_axum::router::OpenApiRouter;
 use utoipa_axum::routes;
 
@@ -24,6 +26,7 @@ pub(super) fn routes() -> OpenApiRouter<Rest> {
             change_backup_store,
             remove_backup_store
         ))
+        .routes(routes!(check_backup_store))
         .routes(routes!(undelete_backup_store))
         .routes(routes!(list_backup_policies))
         .routes(routes!(
@@ -59,8 +62,8 @@ async fn list_backup_stores(
 
 /// Add a backup store
 ///
-/// The request is refused if the leader cannot open the store with the credentials and the recovery key. Save the key
-/// first: no request returns it, and without it the backups are lost with the cluster.
+/// The leader tests the store, and refuses credentials, a recovery key or settings that do not work. Save the key first: no
+/// request returns it, and without it the backups are lost with the cluster.
 #[utoipa::path(post, path = "/backup-stores/{store}", request_body = BackupStoreSettings, responses((status = 200, body = BackupStoreView)))]
 async fn add_backup_store(
     call: Call,
@@ -91,6 +94,29 @@ async fn remove_backup_store(call: Call, At(name): At<String>, _: Input<Nothing>
     let request_id = call.id();
     let request = RemoveBackupStoreRequest { request_id, name };
     answer(call.api.remove_backup_store(call.with(request))).await
+}
+
+#[derive(Debug, Deserialize, IntoParams)]
+#[serde(deny_unknown_fields)]
+#[into_params(parameter_in = Query)]
+struct StoreCheckQuery {
+    /// Name of the host that runs the test. Default: the leading controller runs it.
+    host: Option<String>,
+}
+
+/// Test a backup store from the leader or from one host
+///
+/// The test uses files of its own, and changes no backup. It can take 50 seconds.
+#[utoipa::path(post, path = "/backup-stores/{store}/check", params(StoreCheckQuery), responses((status = 200, body = HostChecksView)))]
+async fn check_backup_store(
+    call: Call,
+    At(name): At<String>,
+    Params(query): Params<StoreCheckQuery>,
+    _: Input<Nothing>,
+) -> Answer<HostChecksView> {
+    let host = query.host.unwrap_or_default();
+    let request = call.with(CheckBackupStoreRequest { name, host });
+    answer(call.api.check_backup_store(request)).await
 }
 
 /// Recover the deleted files of a store with S3 Object Lock

@@ -5,10 +5,10 @@ use std::collections::BTreeMap;
 use drover_proto::v1::controller_server::Controller;
 use drover_proto::v1::{
     AttachVmBackupRequest, BackupStatus, CreateVmBackupRequest, DeleteVmBackupRequest,
-    ListBackupStatusRequest, ListVmBackupsRequest, NetworkMapping, RestoreVmBackupRequest,
-    VerifyVmBackupsRequest,
+    ListBackupStatusRequest, ListVmBackupsRequest, NetworkMapping, ProtectVmBackupRequest,
+    PruneVmBackupsRequest, RestoreVmBackupRequest, SetVolumeBackupRequest, VerifyVmBackupsRequest,
 };
-use drover_views::{BackupStatusView, FreezePolicy, OperationView, VmBackupListView};
+use drover_views::{BackupStatusView, FreezePolicy, OperationView, VmBackupListView, VolumeView};
 use serde::Deserialize;
 use utoipa::{IntoParams, ToSchema};
 use utoipa_axum::router::OpenApiRouter;
@@ -27,6 +27,10 @@ pub(super) fn routes() -> OpenApiRouter<Rest> {
         .routes(routes!(delete_vm_backup))
         .routes(routes!(restore_vm_backup))
         .routes(routes!(attach_vm_backup))
+        .routes(routes!(prune_vm_backups))
+        .routes(routes!(protect_vm_backup))
+        .routes(routes!(unprotect_vm_backup))
+        .routes(routes!(set_volume_backup))
 }
 
 list_query! { BackupStatusQuery of "backup-status" {
@@ -67,6 +71,7 @@ struct VmBackupQuery {
 /// List the backups that the stores contain
 ///
 /// The list includes deleted VMs and those of other clusters. The request reads the stores, so it can be slow.
+/// Repeat it while `incomplete` is true.
 #[utoipa::path(get, path = "/backups", params(VmBackupQuery), responses((status = 200, body = VmBackupListView)))]
 async fn list_vm_backups(call: Call, Params(query): Params<VmBackupQuery>) -> Answer<VmBackupListView> {
     let request = ListVmBackupsRequest {
@@ -169,6 +174,12 @@ struct VmBackupRestoration {
     pool: Option<String>,
     /// Networks to use instead of those in the backup, by the old network's name. An empty string leaves out its NICs.
     networks: Option<BTreeMap<String, String>>,
+    /// Without `name`: replace only these volumes of the stopped VM, and no setting. Default: the whole VM.
+    #[serde(default)]
+    volumes: Vec<String>,
+    /// Write zeros for the unreadable parts of disks, instead of failing. The operation's notes list the ranges.
+    #[serde(default)]
+    allow_damage: bool,
 }
 
 /// Restore a backup, in place or as a new VM
@@ -191,6 +202,8 @@ async fn restore_vm_backup(
         pool: how.pool.unwrap_or_default(),
         networks: networks.map(|(from, to)| NetworkMapping { from, to }).collect(),
         keep_identity: how.keep_identity,
+        volumes: how.volumes,
+        allow_damage: how.allow_damage,
     };
     answer(call.api.restore_vm_backup(call.with(request))).await
 }
@@ -209,6 +222,9 @@ struct VmBackupAttachment {
     volumes: Vec<String>,
     /// Pool of the new volumes. Default: the pool of the first disk of `to`, or else the default pool.
     pool: Option<String>,
+    /// Write zeros for the unreadable parts of disks, instead of failing. The operation's notes list the ranges.
+    #[serde(default)]
+    allow_damage: bool,
 }
 
 /// Copy the disks of a backup into new volumes, and attach these to a VM
@@ -227,7 +243,108 @@ async fn attach_vm_backup(
         backup,
         to: how.to,
         volumes: how.volumes,
+        allow_damage: how.allow_damage,
         pool: how.pool.unwrap_or_default(),
     };
     answer(call.api.attach_vm_backup(call.with(request))).await
+}
+
+/// The options of pruning the backups of a VM.
+#[derive(Debug, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+struct VmBackupPruning {
+    /// Name of the store. Default: the only store.
+    store: Option<String>,
+    /// Also delete the damaged backups that are not protected, and forget the missing ones.
+    #[serde(default)]
+    damaged: bool,
+}
+
+/// Delete the backups of a VM that its policies no longer keep, and free their space
+///
+/// The VM may also be named by its UUID.
+#[utoipa::path(post, path = "/vms/{vm}/prune-backups", request_body = Option<VmBackupPruning>, responses((status = 200, body = OperationView)))]
+async fn prune_vm_backups(
+    call: Call,
+    At(vm): At<String>,
+    Input(how): Input<VmBackupPruning>,
+) -> Answer<OperationView> {
+    let request = PruneVmBackupsRequest {
+        request_id: call.id(),
+        vm,
+        store: how.store.unwrap_or_default(),
+        damaged: how.damaged,
+    };
+    answer(call.api.prune_vm_backups(call.with(request))).await
+}
+
+/// The options of changing the protection of a backup.
+#[derive(Debug, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+struct VmBackupProtection {
+    /// Name of the store. Default: any store that has the backup.
+    store: Option<String>,
+}
+
+async fn set_protection(
+    call: Call,
+    (vm, backup): (String, String),
+    how: VmBackupProtection,
+    protected: bool,
+) -> Answer<OperationView> {
+    let request = ProtectVmBackupRequest {
+        request_id: call.id(),
+        vm,
+        store: how.store.unwrap_or_default(),
+        backup,
+        protected,
+    };
+    answer(call.api.protect_vm_backup(call.with(request))).await
+}
+
+/// Protect a backup from retention, expiry and deletion
+///
+/// The VM may also be named by its UUID, and the backup may be `latest`.
+#[utoipa::path(post, path = "/vms/{vm}/backups/{backup}/protect", request_body = Option<VmBackupProtection>, responses((status = 200, body = OperationView)))]
+async fn protect_vm_backup(
+    call: Call,
+    At(names): At<(String, String)>,
+    Input(how): Input<VmBackupProtection>,
+) -> Answer<OperationView> {
+    set_protection(call, names, how, true).await
+}
+
+/// End the protection of a backup
+///
+/// The VM may also be named by its UUID, and the backup may be `latest`.
+#[utoipa::path(post, path = "/vms/{vm}/backups/{backup}/unprotect", request_body = Option<VmBackupProtection>, responses((status = 200, body = OperationView)))]
+async fn unprotect_vm_backup(
+    call: Call,
+    At(names): At<(String, String)>,
+    Input(how): Input<VmBackupProtection>,
+) -> Answer<OperationView> {
+    set_protection(call, names, how, false).await
+}
+
+/// The backup setting of a volume.
+#[derive(Debug, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+struct VolumeBackupSetting {
+    /// Whether backups of VMs leave the volume out.
+    excluded: bool,
+}
+
+/// Exclude a volume from backups, or include it again
+#[utoipa::path(post, path = "/volumes/{volume}/backup", request_body = VolumeBackupSetting, responses((status = 200, body = VolumeView)))]
+async fn set_volume_backup(
+    call: Call,
+    At(name): At<String>,
+    Input(setting): Input<VolumeBackupSetting>,
+) -> Answer<VolumeView> {
+    let request = SetVolumeBackupRequest {
+        request_id: call.id(),
+        name,
+        excluded: setting.excluded,
+    };
+    answer(call.api.set_volume_backup(call.with(request))).await
 }

@@ -1,17 +1,26 @@
 //! Decides which backup work begins next. It runs on the leader, because it reads all VMs, which `apply` must not do.
 //!
 //! Restores come first, then the other requests of users, then retries, and then the scheduled work that has waited
-//! longest. Scheduled work becomes an operation only when the concurrency limits allow it to start.
+//! longest. Scheduled work becomes an operation only when the concurrency limits allow it to start. Last come the
+//! events for problems that have begun or ended.
+
+use std::collections::{BTreeMap, HashMap};
 
 use drover_proto::v1::command::Kind;
-use drover_proto::v1::{BackupTask, Command, ScheduleBackup, StartBackupTask, Vm};
+use drover_proto::v1::{
+    AnnounceBackupProblems, BackupRecord, BackupTask, Command, ScheduleBackup, StartBackupTask,
+    StoredBackupPolicy,
+};
 
 use crate::apply::apply;
+use crate::backups::catalog::selects;
 use crate::backups::due::{due_since, maintenance, scheduled_task};
+use crate::backups::health::can_survey;
+use crate::backups::problems::VmBackups;
 use crate::backups::tasks::{has_room, host_for, is_fatal};
-use crate::state::State;
+use crate::levels::BACKUP_HEALTH;
 use crate::state::backups::{TaskBy, is_read, policy_of};
-use crate::state::index::VmBy;
+use crate::state::{State, spec_of};
 use crate::vms::uuid::uuid_of;
 
 /// Maximum number of commands in one plan. The remaining work goes into the next plan.
@@ -65,50 +74,118 @@ pub fn plan(state: &State, now_ms: u64, with_schedule: bool) -> Vec<Kind> {
             }));
         }
     }
-    if !with_schedule {
+    if !with_schedule || state.backups.records.is_empty() && state.backups.policies.is_empty() {
         return plan.commands;
     }
-    for (_, mut asked) in due_work(&plan.state, now_ms) {
+    let (due, news) = scan(&plan.state, now_ms);
+    for (_, mut asked) in due {
         if !plan.is_full() && scheduled_task(&plan.state, &asked, now_ms).is_some() {
             let owner = state.backup_owner(&asked.uuid);
             asked.vm = owner.map_or(asked.uuid.as_str(), |(name, _)| name).to_owned();
             plan.add(Kind::ScheduleBackup(asked));
         }
     }
+    let room = COMMANDS_MAX.saturating_sub(plan.commands.len());
+    plan.commands
+        .extend(news.into_iter().take(room).map(Kind::AnnounceBackupProblems));
     plan.commands
 }
 
-/// The due work in stores below their concurrency limit, longest waiting first (by event number).
-fn due_work(state: &State, now_ms: u64) -> Vec<(u64, ScheduleBackup)> {
-    let work = |uuid: &str, store: &str, policy: &str| ScheduleBackup {
-        uuid: uuid.to_owned(),
-        store: store.to_owned(),
-        policy: policy.to_owned(),
-        vm: String::new(),
-    };
-    let mut due = Vec::new();
+/// Visits the backups of each VM in each store, with the VM's UUID. An idle leader does this regularly, so it reads each
+/// table once, and neither searches a table nor allocates for a VM.
+fn visit_backups(state: &State, mut visit: impl FnMut(&str, &VmBackups<'_>)) {
+    let mut by_label: BTreeMap<&str, Vec<&StoredBackupPolicy>> = BTreeMap::new();
     for stored in state.backup_policies() {
-        let policy = policy_of(stored);
-        if stored.run == 0 || !has_room(state, &policy.store, &policy.name) {
-            continue;
+        let label = policy_of(stored).labels.first().map_or("", String::as_str);
+        by_label.entry(label).or_default().push(stored);
+    }
+    let mut records: HashMap<(&str, &str), &BackupRecord> =
+        HashMap::with_capacity(state.backups.records.len());
+    let mut deleted = Vec::new();
+    for record in state.backups.records.values() {
+        let key = (record.uuid.as_str(), record.store.as_str());
+        records.insert(key, record);
+        deleted.extend((record.deleted_event > 0).then_some(key));
+    }
+    let mut selecting: Vec<&StoredBackupPolicy> = Vec::new();
+    for vm in state.vms() {
+        let labels = spec_of(vm).labels.iter().map(String::as_str).chain([""]);
+        let candidates = labels.filter_map(|label| by_label.get(label)).flatten().copied();
+        selecting.clear();
+        selecting.extend(candidates.filter(|stored| selects(policy_of(stored), vm)));
+        for store in state.backup_stores() {
+            let record = records.remove(&(uuid_of(vm), store.name.as_str()));
+            visit(
+                uuid_of(vm),
+                &VmBackups {
+                    store,
+                    vm: Some(vm),
+                    record,
+                    selecting: &selecting,
+                },
+            );
         }
-        let vms: Vec<&Vm> = match policy.labels.first() {
-            Some(label) => state.vms.find(VmBy::Label, label).collect(),
-            None => state.vms().collect(),
+    }
+    for record in deleted.iter().filter_map(|key| records.get(key).copied()) {
+        if let Some(store) = state.backups.store(&record.store) {
+            visit(
+                &record.uuid,
+                &VmBackups {
+                    store,
+                    vm: None,
+                    record: Some(record),
+                    selecting: &[],
+                },
+            );
+        }
+    }
+}
+
+/// The due work within the concurrency limits, longest waiting first (by event number), and the problems to announce.
+fn scan(state: &State, now_ms: u64) -> (Vec<(u64, ScheduleBackup)>, Vec<AnnounceBackupProblems>) {
+    let of_stores = state.backup_stores().map(|store| (store.name.as_str(), ""));
+    let of_policies = state
+        .backup_policies()
+        .map(policy_of)
+        .map(|policy| (policy.store.as_str(), policy.name.as_str()));
+    let mut open: Vec<(&str, &str)> = of_stores.chain(of_policies).collect();
+    open.retain(|(store, policy)| state.shutdown().is_none() && has_room(state, store, policy));
+    let (surveys, announces) = (can_survey(state), state.feature_level >= BACKUP_HEALTH);
+    let mut due: Vec<(u64, ScheduleBackup)> = Vec::new();
+    let mut news = Vec::new();
+    visit_backups(state, |uuid, backups| {
+        let store = backups.store.name.as_str();
+        if announces && news.len() < COMMANDS_MAX && backups.changed_kinds().is_some() {
+            news.push(AnnounceBackupProblems {
+                uuid: uuid.to_owned(),
+                store: store.to_owned(),
+            });
+        }
+        if !open.contains(&(store, "")) {
+            return;
+        }
+        let work = |policy: &str| ScheduleBackup {
+            uuid: uuid.to_owned(),
+            store: store.to_owned(),
+            policy: policy.to_owned(),
+            vm: String::new(),
         };
-        for vm in vms {
-            if let Some(since) = due_since(state, stored, vm) {
-                due.push((since, work(uuid_of(vm), &policy.store, &policy.name)));
+        for stored in backups.policies() {
+            let policy = policy_of(stored).name.as_str();
+            if let Some(since) = backups
+                .vm
+                .and_then(|vm| due_since(stored, vm, backups.record, now_ms))
+                && open.contains(&(store, policy))
+            {
+                due.push((since, work(policy)));
             }
         }
-    }
-    let stores = state.backups.stores.keys();
-    let open: Vec<&String> = stores.filter(|store| has_room(state, store, "")).collect();
-    for record in state.backups.records.values() {
-        if open.contains(&&record.store) && maintenance(state, record, now_ms).is_some() {
-            due.push((record.maintained_event, work(&record.uuid, &record.store, "")));
+        if let Some(record) = backups.record
+            && maintenance(state, record, now_ms, surveys).is_some()
+        {
+            due.push((record.maintained_event, work("")));
         }
-    }
-    due.sort_by_key(|(since, _)| *since);
-    due
+    });
+    due.sort_by_key(|(since, work)| (*since, work.policy.is_empty()));
+    (due, news)
 }

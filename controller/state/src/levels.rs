@@ -279,6 +279,9 @@ pub const WITNESS_CHOICE: u32 = 4;
 /// A BMC's system belongs to one host, and is compared with that host's hardware identity.
 pub const BMC_IDENTITY: u32 = 4;
 
+/// The state records damaged, missing and protected backups, and each policy's results. Restores precede scheduled work.
+pub const BACKUP_HEALTH: u32 = 4;
+
 /// The level that a controller needs to apply the command: the highest of its kind, its fields and their values.
 pub fn level_of(kind: &Kind) -> u32 {
     let of_values = match kind {

@@ -235,6 +235,12 @@ pub const BACKUP_RETRY_MS: u64 = 1_000;
 pub const BACKUP_ATTEMPTS_MAX: u32 = 5;
 /// Maximum number of attempts of a scheduled backup job. The retry delays add up to 23 minutes.
 pub const SCHEDULED_BACKUP_ATTEMPTS_MAX: u32 = 7;
+/// Longest delay between two attempts of a restore whose store is away or locked, in ms.
+pub const RESTORE_RETRY_MS_MAX: u64 = 60_000;
+/// Maximum number of further attempts of a restore whose store is away or locked. Their delays add up to a day.
+pub const RESTORE_EXCUSED_ATTEMPTS_MAX: u32 = 1_440;
+/// Maximum number of entries in each list of a `NoteBackupStore`. Further ones are ignored.
+pub const NOTED_BACKUPS_MAX: usize = 32;
 /// Maximum number of hosts that try a failing restore or maintenance job. Each learns the repository's password.
 pub(crate) const BACKUP_HOSTS_TRIED_MAX: usize = 3;
 /// Maximum number of backup records of deleted VMs that are kept. Their backups stay in the store in any case.

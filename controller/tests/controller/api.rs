@@ -480,6 +480,20 @@ impl Agent for Console {
         Err(Status::unimplemented("an agent of a released version"))
     }
 
+    /// Passes one check, which is named after the folder of the trial.
+    async fn probe_backup_store(
+        &self,
+        request: Request<v1::ProbeBackupStoreRequest>,
+    ) -> Result<Response<v1::ProbeBackupStoreResponse>, Status> {
+        let finding = v1::StoreFinding {
+            check: request.into_inner().check.unwrap().trial.unwrap().folder,
+            ..Default::default()
+        };
+        Ok(Response::new(v1::ProbeBackupStoreResponse {
+            findings: vec![finding],
+        }))
+    }
+
     async fn list_pool(&self, _: Request<v1::ListPoolRequest>) -> Result<Response<v1::PoolListing>, Status> {
         let image = v1::ForeignImage {
             name: "legacy".into(),
@@ -488,6 +502,7 @@ impl Agent for Console {
         Ok(Response::new(v1::PoolListing {
             volumes: Vec::new(),
             foreign_images: vec![image],
+            loose_files: vec!["disk.raw".into()],
         }))
     }
 

@@ -44,14 +44,26 @@ pub async fn ask(session: &Session, pool: &str) -> Result<v1::PoolScan> {
 }
 
 pub async fn scan(session: &Session, pool: &str) -> Result<()> {
-    let PoolScanView { host, entries } = PoolScanView::from(ask(session, pool).await?);
+    let PoolScanView {
+        host,
+        entries,
+        loose_files,
+    } = PoolScanView::from(ask(session, pool).await?);
     session.out.list(&entries)?;
     for entry in &entries {
         if let Some(problem) = &entry.problem {
             session.out.note(&format!("{}: {problem}", entry.data));
         }
     }
+    for name in &loose_files {
+        session.out.note(&format!(
+            "{name}: in the pool's folder, but not created by Drover"
+        ));
+    }
     session.out.note(&match entries.is_empty() {
+        true if !loose_files.is_empty() => {
+            format!("seen from {host}; to use a disk file, see `ctl image import --help`")
+        }
         true => format!("pool {pool} matches the cluster's volumes, as seen from {host}"),
         false => format!("seen from {host}; to use unused or foreign data: ctl volume adopt {pool} DATA"),
     });

@@ -1,5 +1,6 @@
 //! Backups, their stores and their policies in tables.
 
+use drover_proto::backups::problem;
 use drover_views::units::bytes;
 use drover_views::{BackupPolicyView, BackupStatusView, BackupStoreView, VmBackupView};
 
@@ -11,8 +12,37 @@ fn time(unix_ms: Option<u64>) -> String {
     dash(unix_ms.map(instant).as_deref())
 }
 
+/// The words whose condition holds.
+fn words(all: &[(bool, &'static str)]) -> Vec<&'static str> {
+    all.iter()
+        .filter_map(|&(holds, word)| holds.then_some(word))
+        .collect()
+}
+
+/// Each kind of the status's problems once. For older controllers, which send none, the other fields give the kinds.
+pub fn problem_kinds(status: &BackupStatusView) -> Vec<&str> {
+    if status.problems.is_empty() {
+        return words(&[
+            (status.overdue, problem::OVERDUE),
+            (status.failure.is_some(), problem::FAILED),
+            (status.maintenance_failure.is_some(), problem::MAINTENANCE_FAILED),
+        ]);
+    }
+    let mut kinds: Vec<&str> = status.problems.iter().map(|found| found.kind.as_str()).collect();
+    kinds.dedup();
+    kinds
+}
+
 impl Tabular for BackupStoreView {
-    const HEAD: &'static [&'static str] = &["NAME", "URL", "PROTECTION", "KEY-ID", "CLUSTER-BACKUP"];
+    const HEAD: &'static [&'static str] = &[
+        "NAME",
+        "URL",
+        "PROTECTION",
+        "KEY-ID",
+        "CLUSTER-BACKUP",
+        "USED",
+        "STATE",
+    ];
 
     fn id(&self) -> &str {
         &self.name
@@ -21,12 +51,20 @@ impl Tabular for BackupStoreView {
     fn row(&self) -> Vec<String> {
         let mut protection = Vec::from_iter(self.append_only.then(|| "append-only".to_owned()));
         protection.extend(self.object_lock_days.map(|days| format!("object-lock={days}d")));
+        let states = words(&[
+            (self.failure.is_some(), "failed"),
+            (self.cluster_backup_failure.is_some(), "cluster-backup-failed"),
+            (self.read_only, "read-only"),
+        ]);
         vec![
             self.name.clone(),
             dash(self.url.as_deref()),
             joined(&protection, ","),
             dash(self.key_id.as_deref()),
             time(self.cluster_backup_ms),
+            dash(self.usage.map(|usage| bytes(usage.stored_bytes)).as_deref()),
+            // A team sees neither the URL nor the failures.
+            joined_or(&states, ",", if self.url.is_some() { "ok" } else { "-" }),
         ]
     }
 }
@@ -87,6 +125,7 @@ impl Tabular for VmBackupView {
         "SIZE",
         "ADDED",
         "UUID",
+        "NOTES",
     ];
 
     fn id(&self) -> &str {
@@ -95,6 +134,12 @@ impl Tabular for VmBackupView {
 
     fn row(&self) -> Vec<String> {
         let sizes = self.disks.iter().map(|disk| disk.size_bytes);
+        let notes = words(&[
+            (self.damage.is_some(), problem::DAMAGED),
+            (self.protected, "protected"),
+            (!self.warnings.is_empty(), problem::DEGRADED),
+            (!self.excluded.is_empty(), "partial"),
+        ]);
         vec![
             self.vm.clone(),
             self.id.clone(),
@@ -105,6 +150,7 @@ impl Tabular for VmBackupView {
             bytes(sizes.fold(0, u64::saturating_add)),
             bytes(self.bytes_stored),
             self.uuid.clone(),
+            joined(&notes, ","),
         ]
     }
 }
@@ -126,18 +172,9 @@ impl Tabular for BackupStatusView {
     }
 
     fn row(&self) -> Vec<String> {
-        let states = [
-            (self.last_good.is_none(), "no-backup"),
-            (self.overdue, "overdue"),
-            (self.failure.is_some(), "failed"),
-            (self.maintenance_failure.is_some(), "maintenance-failed"),
-            (self.vm_deleted, "vm-deleted"),
-        ];
-        let states: Vec<&str> = states
-            .iter()
-            .filter(|(holds, _)| *holds)
-            .map(|(_, word)| *word)
-            .collect();
+        let mut states = Vec::from_iter(self.last_good.is_none().then_some("no-backup"));
+        states.extend(problem_kinds(self));
+        states.extend(self.vm_deleted.then_some("vm-deleted"));
         let last = self.last_good.as_ref();
         vec![
             self.vm.clone(),

@@ -1,7 +1,7 @@
 //! The cluster's objects as tables and in full, for people. What they consist of, and their JSON, is in `drover-views`.
 
 mod access;
-mod backup;
+pub mod backup;
 mod cell;
 mod cluster;
 mod drain;

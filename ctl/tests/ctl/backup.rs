@@ -7,6 +7,7 @@ use drover_proto::v1::OperationState::{Failed, Running, Succeeded};
 use drover_proto::{ApiError, Code, v1};
 use serde_json::json;
 
+use crate::availability::assert_says;
 use crate::fake::{Ended, Fake, vm};
 use crate::operation::operation;
 
@@ -38,6 +39,7 @@ fn cluster() -> Fake {
     shop.spec.as_mut().unwrap().uuid = "u1".to_owned();
     let fake = Fake::start();
     let mut state = fake.state();
+    state.feature_level = 4;
     state.vms.insert("shop".to_owned(), (shop, vec![]));
     state.operation = vec![operation(Succeeded)];
     state.backups.listing.backups = vec![backup.clone()];
@@ -79,7 +81,11 @@ fn a_new_key_is_private_and_a_failed_add_is_repeated_with_it() {
     assert!(!format!("{added:?}").contains(key.trim()), "{added:?}");
 
     fs::write(&path, "my notes").unwrap();
-    assert_eq!(run(&fake, &line).code, Some(2));
+    let refused = run(&fake, &line);
+    assert!(
+        refused.code == Some(2) && !refused.stderr.contains("is used"),
+        "{refused:?}"
+    );
     assert_eq!(fs::read_to_string(&path).unwrap(), "my notes");
 }
 
@@ -170,6 +176,8 @@ fn commands_wait_for_their_operation_and_report_its_failure() {
     for line in [
         "backup create shop",
         "backup verify shop",
+        "backup prune shop",
+        "backup protect shop@latest",
         "backup delete shop@1a2b3c4d",
         "backup restore shop@latest --as web2",
         "backup attach shop@latest --to rescue",
@@ -322,4 +330,243 @@ fn vm_show_mentions_the_last_backup_if_the_controller_knows_backups() {
     );
     fake.state().unknown_calls = vec!["list_backup_status"];
     assert_eq!(succeeds(&fake, "vm show shop").stderr, "");
+}
+
+fn reason(code: Code, message: &str) -> v1::Reason {
+    ApiError::new(code, message).into()
+}
+
+fn problem(kind: &str, message: &str) -> v1::BackupProblem {
+    v1::BackupProblem {
+        kind: kind.to_owned(),
+        policy: String::new(),
+        reason: Some(reason(Code::BackupStale, message)),
+    }
+}
+
+#[test]
+fn store_set_chooses_the_login_by_the_url() {
+    let fake = Fake::start();
+    let text =
+        "AWS_ACCESS_KEY_ID=ID\nAWS_SECRET_ACCESS_KEY=s3\nRESTIC_REST_USERNAME=ada\nRESTIC_REST_PASSWORD=rest";
+    fs::write(fake.dir.path().join("both.env"), text).unwrap();
+    for (line, secret) in [
+        ("add far rest:https://nas.invalid --new-key far.key", "rest"),
+        ("set far", "rest"),
+        ("set far --url s3:https://s3.invalid/vms", "s3"),
+    ] {
+        succeeds(&fake, &format!("backup store {line} --credentials both.env"));
+        let sent = fake.state().backups.store.clone().unwrap();
+        assert_eq!(sent.credentials.unwrap().secret, secret, "{line}");
+    }
+}
+
+#[test]
+fn only_a_new_key_may_create_a_store() {
+    let fake = Fake::start();
+    for (option, must_exist) in [("--new-key", false), ("--key", true)] {
+        succeeds(&fake, &format!("{ADD} {option} far.key"));
+        assert_eq!(
+            fake.state().backups.store.as_ref().unwrap().must_exist,
+            must_exist
+        );
+    }
+}
+
+#[test]
+fn store_options_are_sent_and_warnings_are_printed() {
+    let fake = cluster();
+    fake.state().backups.store_warnings = vec![reason(Code::StoreFull, "no room")];
+    let added = succeeds(&fake, &format!("{ADD} --new-key far.key --read-only -q"));
+    assert!(added.stderr.contains("warning: no room"), "{added:?}");
+    assert_says(&fake, "backup store list", 0, "read-only");
+    succeeds(
+        &fake,
+        "backup store set far --no-read-only --expire-deleted-days 9 --total-bandwidth 800K",
+    );
+    let sent = fake.state().backups.store.clone().unwrap().store.unwrap();
+    assert_eq!(
+        (
+            sent.read_only,
+            sent.expire_deleted_days,
+            sent.total_bandwidth_kib_s
+        ),
+        (Some(false), Some(9), Some(800))
+    );
+}
+
+#[test]
+fn store_check_asks_the_leader_and_every_host() {
+    let fake = Fake::start();
+    let host = |name: &str| v1::Host {
+        spec: Some(v1::HostSpec {
+            name: name.to_owned(),
+            ..Default::default()
+        }),
+        ..Default::default()
+    };
+    fake.state().hosts = vec![host("host1"), host("host2")];
+    fake.state().backups.failing = Some("host2".to_owned());
+    assert_says(
+        &fake,
+        "backup store check far",
+        1,
+        "leader: 1 ok\nhost1: 1 ok\nhost2: 1 failed",
+    );
+    assert_eq!(
+        succeeds(&fake, "backup store check far --host host1").stdout,
+        "host1: 1 ok\n"
+    );
+}
+
+#[test]
+fn pruning_all_vms_continues_after_a_failure() {
+    let fake = cluster();
+    succeeds(&fake, &format!("{ADD} --new-key far.key"));
+    let shop = fake.state().backups.statuses.pop().unwrap();
+    let namesakes = ["u1", "u2"].map(|uuid| v1::BackupStatus {
+        uuid: uuid.to_owned(),
+        vm_deleted: uuid == "u1",
+        ..shop.clone()
+    });
+    fake.state().backups.statuses.extend(namesakes);
+    fake.state().backups.failing = Some("u1".to_owned());
+    assert_says(&fake, "backup prune --damaged", 2, "--yes");
+    assert_says(&fake, "backup prune --store near", 3, "not found");
+    assert_eq!(fake.calls("prune_vm_backups"), 0);
+
+    assert_says(&fake, "backup prune --damaged --yes", 1, "done: 1 of 2");
+    let sent = fake.state().backups.prunes.pop().unwrap();
+    assert_eq!((&*sent.vm, &*sent.store, sent.damaged), ("shop", "far", true));
+    succeeds(&fake, "backup store set far --append-only");
+    assert_eq!(succeeds(&fake, "backup prune --json").json(), json!([]));
+}
+
+#[test]
+fn protection_and_exclusion_are_set_and_cleared() {
+    let fake = cluster();
+    for (protect, exclude, is_set) in [("protect", "exclude", true), ("unprotect", "include", false)] {
+        succeeds(&fake, &format!("backup {protect} shop@1a2b3c4d"));
+        assert_eq!(fake.state().backups.protections.pop().unwrap().protected, is_set);
+        let volume = succeeds(&fake, &format!("backup {exclude} data --json")).json();
+        assert_eq!(volume["backup_excluded"], is_set);
+    }
+}
+
+#[test]
+fn a_restore_of_one_volume_never_reaches_a_cluster_that_would_restore_all() {
+    let fake = cluster();
+    let line = "backup restore shop@latest --volume data --allow-damage";
+    assert_says(&fake, line, 2, "replace data of shop");
+    succeeds(&fake, &format!("{line} --yes"));
+    let sent = fake.state().backups.restores.pop().unwrap();
+    assert!(sent.allow_damage && sent.volumes == ["data"], "{sent:?}");
+    fake.state().feature_level = 3;
+    assert_ne!(
+        run(&fake, "backup restore shop@latest --volume data --yes").code,
+        Some(0)
+    );
+    assert_eq!(fake.calls("restore_vm_backup"), 1);
+}
+
+#[test]
+fn an_incomplete_list_is_continued_while_it_grows() {
+    let fake = cluster();
+    let part = |count| v1::ListVmBackupsResponse {
+        backups: vec![v1::VmBackup::default(); count],
+        problems: vec![reason(Code::StoreUnreachable, "out of time")],
+        incomplete: true,
+        notes: Vec::new(),
+    };
+    fake.state().backups.partial_listings = [2, 1, 1, 0, 0].map(part).into();
+    let listed = succeeds(&fake, "backup list -q");
+    assert_eq!((&*listed.stdout, &*listed.stderr), ("1a2b3c4d\n", ""));
+    fake.state().backups.listing = part(0);
+    assert_says(&fake, "backup list", 1, "out of time");
+}
+
+#[test]
+fn a_list_marks_backups_and_names_namesakes() {
+    let fake = cluster();
+    fake.state().backups.listing.notes = vec![reason(Code::VmNotFound, "u0 had this name")];
+    for backup in &mut fake.state().backups.listing.backups {
+        backup.damage = Some(reason(Code::BackupDamaged, "a pack is lost"));
+        backup.protected = true;
+        backup.warnings = vec![reason(Code::BackupDegraded, "not frozen")];
+        backup.excluded = vec!["scratch".to_owned()];
+    }
+    for words in [
+        "damaged,protected,degraded,partial",
+        "a pack is lost",
+        "u0 had this name",
+    ] {
+        assert_says(&fake, "backup list shop", 0, words);
+    }
+}
+
+#[test]
+fn status_shows_every_problem() {
+    let fake = cluster();
+    fake.state().backups.statuses[1].failure = Some(reason(Code::StoreFull, "no room"));
+    assert_says(&fake, "backup status", 0, "the last backup failed: no room");
+    fake.state().backups.statuses[1].problems = vec![
+        problem("damaged", "a pack is lost"),
+        problem("failed", "first"),
+        problem("failed", "second"),
+    ];
+    for words in [" damaged,failed ", "a pack is lost", "second", "with problems: 1"] {
+        assert_says(&fake, "backup status", 0, words);
+    }
+    assert_says(&fake, "vm show shop", 0, "(damaged, failed)");
+}
+
+#[test]
+fn a_label_change_warns_if_it_ends_the_backups() {
+    let fake = cluster();
+    assert_eq!(succeeds(&fake, "vm set shop --label env=prod").stderr, "");
+    fake.state().backups.statuses[1].problems = vec![problem("unscheduled", "no policy")];
+    assert_says(
+        &fake,
+        "vm set shop --label env=production -q",
+        0,
+        "warning: shop: no policy",
+    );
+}
+
+#[test]
+fn a_policy_says_what_it_selects_and_keeps() {
+    let fake = cluster();
+    let line = "backup policy create p --store far --at 2:00 --days Mon..Wed,Sun --keep daily=7";
+    assert_says(&fake, line, 0, "selects no VM");
+    assert_says(&fake, "backup policy list", 0, "mon,tue,wed,sun");
+    fake.state().backups.statuses[1].policies = vec!["p".to_owned()];
+    assert_says(&fake, "backup policy set p --all-vms", 0, "selects 1 VM");
+    assert_says(
+        &fake,
+        "backup policy set p --keep daily=0",
+        0,
+        "every backup is kept",
+    );
+    assert_says(&fake, "backup policy set p --time-zone=", 2, "time_zone");
+}
+
+#[test]
+fn the_id_of_the_latest_backup_is_printed() {
+    let fake = cluster();
+    for (line, title) in [
+        (
+            "backup restore shop@latest --yes",
+            "restore shop from backup 1a2b3c4d",
+        ),
+        (
+            "backup attach shop@latest --to db",
+            "attach backup 1a2b3c4d of shop to db",
+        ),
+    ] {
+        fake.state().operation = vec![v1::OperationRecord {
+            title: title.to_owned(),
+            ..operation(Succeeded)
+        }];
+        assert_says(&fake, line, 0, "shop@1a2b3c4d");
+    }
 }

@@ -160,6 +160,13 @@ pub struct Backups {
     /// The answers to the next requests to undelete, the last one first.
     pub undeleted: Vec<v1::UndeleteBackupStoreResponse>,
     pub restores: Vec<v1::RestoreVmBackupRequest>,
+    /// The answers that come before `listing`, the last one first.
+    pub partial_listings: Vec<v1::ListVmBackupsResponse>,
+    pub store_warnings: Vec<v1::Reason>,
+    /// The host whose test of the store fails, or the VM whose pruning is refused.
+    pub failing: Option<String>,
+    pub prunes: Vec<v1::PruneVmBackupsRequest>,
+    pub protections: Vec<v1::ProtectVmBackupRequest>,
 }
 
 impl State {
@@ -466,6 +473,7 @@ fn update(mut state: MutexGuard<'_, State>, request: v1::UpdateVmRequest) -> Ans
         spec.cdrom_revision += 1;
     }
     spec.rules.extend(request.rules);
+    spec.labels.extend(request.set_labels);
     let vm = vm.clone();
     answer(state, vm)
 }
@@ -1346,6 +1354,7 @@ impl Controller for Service {
         Ok(Response::new(v1::PoolScan {
             host: "host1".into(),
             entries: vec![entry],
+            loose_files: vec!["old.raw".into()],
         }))
     }
 
@@ -1530,7 +1539,8 @@ impl Controller for Service {
     async fn add_backup_store(&self, request: Request<v1::AddBackupStoreRequest>) -> Answer<v1::BackupStore> {
         let mut state = self.enter("add_backup_store", &request.get_ref().request_id)?;
         let added = state.backups.store.insert(request.into_inner());
-        let store = added.store.clone().unwrap();
+        let mut store = added.store.clone().unwrap();
+        store.warnings.clone_from(&state.backups.store_warnings);
         answer(state, store)
     }
 
@@ -1592,7 +1602,9 @@ impl Controller for Service {
         &self,
         _: Request<v1::ListVmBackupsRequest>,
     ) -> Answer<v1::ListVmBackupsResponse> {
-        let listing = self.enter("list_vm_backups", "")?.backups.listing.clone();
+        let mut state = self.enter("list_vm_backups", "")?;
+        let partial = state.backups.partial_listings.pop();
+        let listing = partial.unwrap_or_else(|| state.backups.listing.clone());
         Ok(Response::new(listing))
     }
 
@@ -1618,6 +1630,56 @@ impl Controller for Service {
     ) -> Answer<v1::OperationRecord> {
         let state = self.enter("verify_vm_backups", &request.get_ref().request_id)?;
         Ok(Response::new(state.current_operation()?))
+    }
+
+    async fn check_backup_store(
+        &self,
+        request: Request<v1::CheckBackupStoreRequest>,
+    ) -> Answer<v1::HostChecks> {
+        let state = self.enter("check_backup_store", "")?;
+        let host = request.into_inner().host;
+        let result = match state.backups.failing.as_ref() == Some(&host) {
+            true => v1::CheckResult::Failed,
+            false => v1::CheckResult::Ok,
+        };
+        let checks = vec![v1::HostCheck {
+            result: result.into(),
+            ..Default::default()
+        }];
+        let host = if host.is_empty() { "leader".into() } else { host };
+        answer(state, v1::HostChecks { host, checks })
+    }
+
+    async fn prune_vm_backups(
+        &self,
+        request: Request<v1::PruneVmBackupsRequest>,
+    ) -> Answer<v1::OperationRecord> {
+        let mut state = self.enter("prune_vm_backups", &request.get_ref().request_id)?;
+        if state.backups.failing.as_ref() == Some(&request.get_ref().vm) {
+            return Err(ApiError::new(Code::StoreFull, "no room").into());
+        }
+        state.backups.prunes.push(request.into_inner());
+        Ok(Response::new(state.current_operation()?))
+    }
+
+    async fn protect_vm_backup(
+        &self,
+        request: Request<v1::ProtectVmBackupRequest>,
+    ) -> Answer<v1::OperationRecord> {
+        let mut state = self.enter("protect_vm_backup", &request.get_ref().request_id)?;
+        state.backups.protections.push(request.into_inner());
+        Ok(Response::new(state.current_operation()?))
+    }
+
+    async fn set_volume_backup(&self, request: Request<v1::SetVolumeBackupRequest>) -> Answer<v1::Volume> {
+        let request = request.into_inner();
+        let state = self.enter("set_volume_backup", &request.request_id)?;
+        let volume = v1::Volume {
+            name: request.name,
+            backup_excluded: request.excluded,
+            ..Default::default()
+        };
+        answer(state, volume)
     }
 
     async fn attach_vm_backup(

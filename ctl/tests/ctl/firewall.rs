@@ -36,6 +36,9 @@ fn bad_rules_change_nothing() {
         ("--allow-in icmp --allow-out any --from a=b", "directly after"),
         ("--remove-in tcp/5432 --from tier=web", "directly after"),
         ("--allow-in tcp/65536", "1 to 65535"),
+        ("--allow-in tcp/80,443", "repeat the option"),
+        ("--allow-in any --from 10.0.0.1,10.0.0.2", "repeat the option"),
+        ("--allow-in any --from any", "omit the option"),
         ("--allow-in any --from 10.0.0.5/24", "10.0.0.0/24"),
         ("--remove-out tcp/5432", "no outbound rule"),
         ("--open-in --allow-in any", "cannot be used with"),
@@ -107,4 +110,23 @@ fn an_explanation_names_the_policies_that_drop() {
         fake.run("firewall explain web1 db1 tcp/22").stdout,
         "dropped: unknown address -> 10.1.0.3 in lan\n  outbound: not filtered\n  inbound:  no rule of base, db allows it\n"
     );
+}
+
+#[test]
+fn a_peer_that_matches_nobody_gets_a_warning() {
+    let fake = with_policy();
+    for (peer, warns) in [
+        ("0.0.0.0", true),
+        ("0.0.0.0/32", true),
+        ("::", true),
+        ("::ffff:192.0.2.1", true),
+        ("0.0.0.0/0", false),
+    ] {
+        let ended = fake.run(&format!("firewall set db --allow-in TCP/22 --from {peer}"));
+        assert_eq!(
+            (ended.code, ended.stderr.contains("matches nobody")),
+            (Some(0), warns),
+            "{ended:?}"
+        );
+    }
 }

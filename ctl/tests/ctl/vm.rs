@@ -14,7 +14,8 @@ pub fn with_vm1(vm1: v1::Vm) -> Fake {
 fn changes(fake: &Fake) -> Vec<&'static str> {
     let calls = std::mem::take(&mut fake.state().calls);
     let names = calls.into_iter().map(|(name, _)| name);
-    names.filter(|name| *name != "get_vm").collect()
+    let reads = ["get_vm", "list_backup_status"];
+    names.filter(|name| !reads.contains(name)).collect()
 }
 
 const OF_THREE_KINDS: &str = "vm set vm1 --label team=web --priority high --memory 128 --no-wait";

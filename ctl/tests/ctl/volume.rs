@@ -21,6 +21,7 @@ fn data_that_a_scan_lists_is_adopted_under_a_new_name() {
     let scan = fake.run("pool scan default");
     let row: Vec<&str> = scan.stdout.lines().nth(1).unwrap().split_whitespace().collect();
     assert_eq!(row[..3], ["db.7", "unused", "db"], "{scan:?}");
+    assert!(scan.stderr.contains("old.raw: in the pool's folder"), "{scan:?}");
     let adopted = fake.run("-o json volume adopt default db.7 --name old --team team=web");
     let volume: serde_json::Value = serde_json::from_str(&adopted.stdout).unwrap();
     assert_eq!(

@@ -11,10 +11,13 @@
 //! | 4 to 7 | slot | | |
 //! | 8 to 15 | size | offset | |
 //! | 16 to 23 | length of the reason that follows | length; data follows | |
+//!
+//! A [warning](write_warning) has the kind 5, and the length of the text that follows in bytes 16 to 23.
 
 use std::io::{self, Read, Write};
 
-use drover_proto::v1::BackupConsistency;
+use drover_proto::backups::WARNINGS_MAX;
+use drover_proto::v1::{AuditSlice, BackupConsistency};
 
 use crate::{DISK_BYTES_MAX, block_bytes};
 
@@ -23,6 +26,7 @@ pub const DATA_BYTES_MAX: usize = 4 << 20;
 /// The longest reason for a full read, in bytes.
 const REASON_BYTES_MAX: usize = 512;
 const HEADER_BYTES: usize = 24;
+const WARNING: u8 = 5;
 
 /// Which blocks of a disk the stream has.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -33,6 +37,23 @@ pub enum Extent {
     Changes = 2,
     /// Like `Whole`, and each block that the tracking has marked is in a marked piece.
     Audit = 3,
+    /// Like `Changes`, in marked pieces. The other blocks of an `AuditSlice` are in unmarked pieces, also if they are zero.
+    SliceAudit = 4,
+}
+
+impl Extent {
+    /// The part of a disk whose unmarked blocks are read. `requested`: the slice of the backup's job.
+    pub fn unmarked_part(self, requested: Option<AuditSlice>) -> AuditSlice {
+        match self {
+            Self::Whole | Self::Audit => AuditSlice {
+                first: 0,
+                count: 1,
+                parts: 1,
+            },
+            Self::Changes => AuditSlice::default(),
+            Self::SliceAudit => requested.unwrap_or_default(),
+        }
+    }
 }
 
 /// The beginning of a disk.
@@ -44,7 +65,7 @@ pub struct DiskHeader {
     pub size_bytes: u64,
     /// Which blocks follow.
     pub extent: Extent,
-    /// Why all blocks follow. Empty with [`Extent::Changes`], and in a restore.
+    /// Why all blocks follow. Empty with [`Extent::Changes`] and [`Extent::SliceAudit`], and in a restore.
     pub full_read: String,
 }
 
@@ -102,12 +123,23 @@ impl Frame<'_> {
     }
 }
 
+/// Writes a warning about the backup between two frames. Only a worker with `WorkerReady.knows_options` accepts it.
+pub fn write_warning(output: &mut impl Write, text: &str) -> io::Result<()> {
+    let text = &text.as_bytes()[..text.len().min(REASON_BYTES_MAX)];
+    let mut header = [0; HEADER_BYTES];
+    header[0] = WARNING;
+    header[16..].copy_from_slice(&(text.len() as u64).to_le_bytes());
+    output.write_all(&header)?;
+    output.write_all(text)
+}
+
 /// Reads a stream, and checks the order, alignment and size of its pieces.
 pub struct StreamReader<R> {
     input: R,
     payload: Vec<u8>,
     /// The size of the current disk, and the end of its last piece.
     disk: Option<(u64, u64)>,
+    warnings: Vec<String>,
 }
 
 impl<R: Read> StreamReader<R> {
@@ -117,7 +149,13 @@ impl<R: Read> StreamReader<R> {
             input,
             payload: Vec::new(),
             disk: None,
+            warnings: Vec::new(),
         }
+    }
+
+    /// The warnings so far, at most [`WARNINGS_MAX`].
+    pub fn warnings(&self) -> &[String] {
+        &self.warnings
     }
 
     /// Reads the next frame.
@@ -133,11 +171,18 @@ impl<R: Read> StreamReader<R> {
                 .rev()
                 .fold(0, |sum, byte| sum << 8 | u64::from(*byte))
         };
+        while header[0] == WARNING {
+            let text = self.read_payload(number(&header[16..]), REASON_BYTES_MAX)?;
+            let text = String::from_utf8_lossy(text).into_owned();
+            self.warnings.push(text);
+            self.warnings.truncate(WARNINGS_MAX);
+            self.input.read_exact(&mut header)?;
+        }
         let (flag, offset, length) = (header[1], number(&header[8..16]), number(&header[16..]));
         let marked = flag != 0;
         match header[0] {
             1 => {
-                let extents = [Extent::Whole, Extent::Changes, Extent::Audit];
+                let extents = [Extent::Whole, Extent::Changes, Extent::Audit, Extent::SliceAudit];
                 let extent = extents.into_iter().find(|extent| *extent as u8 == flag);
                 let extent = extent.ok_or_else(|| malformed(format!("the unknown extent {flag}")))?;
                 if offset > DISK_BYTES_MAX {
@@ -266,6 +311,22 @@ mod tests {
         for frame in sample() {
             assert_eq!(reader.next_frame().unwrap(), frame);
         }
+    }
+
+    #[test]
+    fn warnings_between_frames_are_collected_and_bounded() {
+        let mut bytes = Vec::new();
+        write_warning(&mut bytes, &"x".repeat(REASON_BYTES_MAX + 1)).unwrap();
+        for (number, frame) in sample().iter().enumerate() {
+            write_warning(&mut bytes, &number.to_string()).unwrap();
+            frame.write_to(&mut bytes).unwrap();
+        }
+        let mut reader = StreamReader::new(&bytes[..]);
+        for frame in sample() {
+            assert_eq!(reader.next_frame().unwrap(), frame);
+        }
+        assert_eq!(reader.warnings()[0].len(), REASON_BYTES_MAX);
+        assert_eq!(reader.warnings()[1..], ["0", "1", "2"]);
     }
 
     #[test]

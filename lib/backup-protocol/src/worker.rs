@@ -11,6 +11,7 @@ use std::process::Stdio;
 use std::time::Duration;
 
 use drover_proto::v1::worker_event::Event;
+use drover_proto::v1::worker_request::Work;
 use drover_proto::v1::{SnapshotProgress, WorkerEvent, WorkerReady, WorkerRequest, WorkerResult};
 use drover_proto::{ApiError, Code};
 use prost::Message;
@@ -21,6 +22,8 @@ use tokio::process::{Child, ChildStdout, Command};
 pub const PROGRAM: &str = "drover-backup";
 /// The largest request or event, in bytes.
 pub const MESSAGE_BYTES_MAX: usize = 32 << 20;
+/// How every release of the worker refuses work that it does not know.
+const UNKNOWN_WORK: &str = "the request to drover-backup has no work that this version knows";
 /// A worker that sends no event for this long has hung. It sends one at least every 10 s.
 const SILENCE_MAX: Duration = Duration::from_secs(120);
 
@@ -35,6 +38,17 @@ fn framed(message: &impl Message) -> Vec<u8> {
     let bytes = message.encode_to_vec();
     let length = u32::try_from(bytes.len()).unwrap_or(u32::MAX);
     [&length.to_le_bytes()[..], &bytes].concat()
+}
+
+/// Wraps a request whose options an older worker would ignore, so that such a worker refuses it.
+fn framed_request(request: &WorkerRequest) -> Vec<u8> {
+    if !request.needs_options() {
+        return framed(request);
+    }
+    framed(&WorkerRequest {
+        work: Some(Work::Wrapped(request.encode_to_vec())),
+        ..request.clone()
+    })
 }
 
 fn buffer_for(length: u32) -> io::Result<Vec<u8>> {
@@ -58,6 +72,15 @@ pub fn read_message<M: Message + Default>(input: &mut impl Read) -> io::Result<M
     let mut bytes = buffer_for(u32::from_le_bytes(length))?;
     input.read_exact(&mut bytes)?;
     M::decode(&bytes[..]).map_err(io::Error::other)
+}
+
+/// Reads a request, and unwraps it if necessary.
+pub fn read_request(input: &mut impl Read) -> io::Result<WorkerRequest> {
+    let request: WorkerRequest = read_message(input)?;
+    if let Some(Work::Wrapped(bytes)) = &request.work {
+        return WorkerRequest::decode(&bytes[..]).map_err(io::Error::other);
+    }
+    Ok(request)
 }
 
 /// What a worker has reached.
@@ -101,7 +124,7 @@ impl Worker {
         let sent = within_silence(async {
             ours.set_nonblocking(true)?;
             let mut socket = tokio::net::UnixStream::from_std(ours)?;
-            socket.write_all(&framed(request)).await?;
+            socket.write_all(&framed_request(request)).await?;
             let socket = socket.into_std()?;
             socket.set_nonblocking(false)?;
             Ok(socket)
@@ -128,6 +151,10 @@ impl Worker {
                 Some(Event::Progress(done)) => progress(done),
                 Some(Event::Ready(ready)) => return Ok(Step::Ready(ready)),
                 Some(Event::Result(result)) => return Ok(Step::Done(result)),
+                Some(Event::Failure(reason)) if reason.message == UNKNOWN_WORK => {
+                    let message = format!("{PROGRAM} is too old for this request; upgrade it");
+                    return Err(ApiError::new(Code::BackupUnsupported, message));
+                }
                 Some(Event::Failure(reason)) => {
                     let code = Code::parse(&reason.code).unwrap_or(Code::Internal);
                     return Err(ApiError::new(code, reason.message));
@@ -159,4 +186,28 @@ async fn within_silence<T>(work: impl Future<Output = io::Result<T>>) -> io::Res
 
 fn lost(cause: impl std::fmt::Display) -> ApiError {
     ApiError::new(Code::BackupInterrupted, format!("{PROGRAM} has failed: {cause}"))
+}
+
+#[cfg(test)]
+mod tests {
+    use drover_proto::v1::WorkerRestore;
+
+    use super::*;
+
+    #[test]
+    fn only_a_request_with_new_options_is_hidden_from_older_workers() {
+        for allow_damage in [false, true] {
+            let request = WorkerRequest {
+                work: Some(Work::Restore(WorkerRestore {
+                    allow_damage,
+                    ..WorkerRestore::default()
+                })),
+                ..WorkerRequest::default()
+            };
+            let bytes = framed_request(&request);
+            let outer: WorkerRequest = read_message(&mut &bytes[..]).unwrap();
+            assert_eq!(matches!(outer.work, Some(Work::Wrapped(_))), allow_damage);
+            assert_eq!(read_request(&mut &bytes[..]).unwrap(), request);
+        }
+    }
 }

@@ -14,7 +14,7 @@ use rustls::ClientConfig;
 use tokio::time::timeout;
 use url::{Position, Url};
 
-use crate::connection::{Sender, Stream, connect, encrypt, exchange, handshake, socks, tunnel};
+use crate::connection::{Stream, connect, encrypt, exchange, handshake, socks, tunnel};
 use crate::error::HttpError;
 use crate::proxies::{Proxies, Proxy};
 use crate::trust::trust_of_system;
@@ -72,7 +72,7 @@ impl Client {
         mut request: Request<Bytes>,
     ) -> Result<Response<Incoming>, HttpError> {
         let proxy = self.address(url, &mut request)?;
-        exchange(&mut self.open(url, proxy).await?, request).await
+        exchange(&mut handshake(self.open(url, proxy).await?).await?, request).await
     }
 
     /// Completes the head of `request`, and selects its proxy.
@@ -114,7 +114,7 @@ impl Client {
     }
 
     /// A new connection for requests to the server of `url`.
-    pub(crate) async fn open(&self, url: &Url, proxy: Option<Proxy>) -> Result<Sender, HttpError> {
+    pub(crate) async fn open(&self, url: &Url, proxy: Option<Proxy>) -> Result<Stream, HttpError> {
         let host = url.host_str().unwrap_or_default();
         let port = url.port_or_known_default().unwrap_or_default();
         let mut stream = match proxy {
@@ -129,7 +129,7 @@ impl Client {
         if url.scheme() == "https" {
             stream = encrypt(stream, host, self.tls()).await?;
         }
-        handshake(stream).await
+        Ok(stream)
     }
 
     async fn open_through(&self, proxy: &Proxy, server: &str, url: &Url) -> Result<Stream, String> {

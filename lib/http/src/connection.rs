@@ -23,6 +23,9 @@ use tower::{Service, service_fn};
 
 use crate::error::{HttpError, root_cause};
 
+/// Limit of the bytes that wait in the kernel, so that writes follow the progress of the link.
+const UNSENT_BYTES_MAX: u32 = 256 << 10;
+
 pub(crate) trait Duplex: AsyncRead + AsyncWrite + Send + Unpin {}
 impl<T: AsyncRead + AsyncWrite + Send + Unpin> Duplex for T {}
 
@@ -35,10 +38,13 @@ pub(crate) async fn connect(host: &str, port: u16) -> Result<Stream, HttpError> 
     let mut connector = HttpConnector::new();
     // The end of a body would otherwise wait for the server's delayed acknowledgement.
     connector.set_nodelay(true);
-    match connector.call(address).await {
-        Ok(stream) => Ok(Box::new(stream.into_inner())),
-        Err(error) => Err(HttpError::Connect(root_cause(&error))),
-    }
+    let stream = connector.call(address).await;
+    let stream = stream
+        .map_err(|error| HttpError::Connect(root_cause(&error)))?
+        .into_inner();
+    // Without the limit, a slow upload may look stalled, but it still works.
+    let _ = socket2::SockRef::from(&stream).set_tcp_notsent_lowat(UNSENT_BYTES_MAX);
+    Ok(Box::new(stream))
 }
 
 pub(crate) async fn encrypt(stream: Stream, host: &str, tls: Arc<ClientConfig>) -> Result<Stream, HttpError> {

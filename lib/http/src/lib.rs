@@ -3,6 +3,7 @@
 //! Each request has an HTTP/1.1 connection of its own, which closes when the caller drops the request or its response. Only a
 //! [`Session`] reuses connections, and only a [`Download`] follows redirects.
 
+mod activity;
 mod client;
 mod connection;
 mod download;

@@ -8,8 +8,9 @@ use hyper::{Request, Response};
 use tokio::time::timeout;
 use url::{Origin, Url};
 
+use crate::activity::Activity;
 use crate::client::{Client, read_body};
-use crate::connection::{Sender, exchange};
+use crate::connection::{Sender, exchange, handshake};
 use crate::error::HttpError;
 
 /// A firewall may have forgotten a connection that was idle for longer.
@@ -27,6 +28,7 @@ struct Idle {
     origin: Origin,
     since: Instant,
     sender: Sender,
+    activity: Activity,
 }
 
 impl Session {
@@ -45,51 +47,72 @@ impl Session {
     pub async fn fetch(
         &self,
         url: &Url,
-        mut request: Request<Bytes>,
+        request: Request<Bytes>,
         bytes_max: usize,
         time_max: Duration,
     ) -> Result<Response<Bytes>, HttpError> {
-        let whole = async {
-            let proxy = self.client.address(url, &mut request)?;
-            let origin = url.origin();
-            let mut sender = match self.reuse(&origin).await {
-                Some(sender) => sender,
-                None => self.client.open(url, proxy).await?,
-            };
-            let has_body = !request.body().is_empty();
-            let response = read_body(exchange(&mut sender, request).await?, bytes_max).await?;
-            // A server that refuses a body may not have read it.
-            if response.status().is_success() || !has_body {
-                let since = Instant::now();
-                self.idle().push(Idle {
-                    origin,
-                    since,
-                    sender,
-                });
+        timeout(
+            time_max,
+            self.fetch_unless_stalled(url, request, bytes_max, time_max),
+        )
+        .await
+        .map_err(|_| HttpError::Timeout(time_max))?
+    }
+
+    /// Like [`Self::fetch`], but it times out only if no byte is sent or received for `stall_max`.
+    ///
+    /// # Errors
+    /// There is no complete response of at most `bytes_max` bytes. Its status may be any.
+    pub async fn fetch_unless_stalled(
+        &self,
+        url: &Url,
+        mut request: Request<Bytes>,
+        bytes_max: usize,
+        stall_max: Duration,
+    ) -> Result<Response<Bytes>, HttpError> {
+        let proxy = self.client.address(url, &mut request)?;
+        let origin = url.origin();
+        let connect = async {
+            if let Some(idle) = self.reuse(&origin).await {
+                return Ok((idle.sender, idle.activity));
             }
-            Ok(response)
+            let (stream, activity) = Activity::watch(self.client.open(url, proxy).await?);
+            handshake(stream).await.map(|sender| (sender, activity))
         };
-        timeout(time_max, whole)
-            .await
-            .map_err(|_| HttpError::Timeout(time_max))?
+        let connected = timeout(stall_max, connect).await;
+        let (mut sender, activity) = connected.map_err(|_| HttpError::Timeout(stall_max))??;
+        let has_body = !request.body().is_empty();
+        let transfer = async { read_body(exchange(&mut sender, request).await?, bytes_max).await };
+        let response = activity.unless_stalled(stall_max, transfer).await??;
+        // A server that refuses a body may not have read it.
+        if response.status().is_success() || !has_body {
+            let since = Instant::now();
+            self.idle().push(Idle {
+                origin,
+                since,
+                sender,
+                activity,
+            });
+        }
+        Ok(response)
     }
 
     fn idle(&self) -> MutexGuard<'_, Vec<Idle>> {
         self.idle.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn take(&self, origin: &Origin) -> Option<Sender> {
+    fn take(&self, origin: &Origin) -> Option<Idle> {
         let mut idle = self.idle();
         idle.retain(|connection| connection.since.elapsed() < IDLE_TIME_MAX);
         let newest = idle.iter().rposition(|connection| connection.origin == *origin)?;
-        Some(idle.remove(newest).sender)
+        Some(idle.remove(newest))
     }
 
-    async fn reuse(&self, origin: &Origin) -> Option<Sender> {
+    async fn reuse(&self, origin: &Origin) -> Option<Idle> {
         loop {
-            let mut sender = self.take(origin)?;
-            if sender.ready().await.is_ok() {
-                return Some(sender);
+            let mut idle = self.take(origin)?;
+            if idle.sender.ready().await.is_ok() {
+                return Some(idle);
             }
         }
     }

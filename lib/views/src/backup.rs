@@ -36,6 +36,18 @@ pub struct BackupStoreView {
     pub key_id: Option<String>,
     /// Time at which the store was added, in Unix milliseconds; null for a team.
     pub created_ms: Option<u64>,
+    /// Whether the cluster writes nothing to the store.
+    pub read_only: bool,
+    /// Days for which the backups of a deleted VM are kept; null if they never expire.
+    pub expire_deleted_days: Option<u32>,
+    /// Bandwidth limit of all jobs but restores together, in KiB/s; null if there is none.
+    pub total_bandwidth_kib_s: Option<u64>,
+    /// Reason why the leader cannot open the store; null if no failure is known.
+    pub failure: Option<ReasonView>,
+    /// Space used by the backups of the VMs that the cluster knows; null if it has not been measured.
+    pub usage: Option<BackupUsageView>,
+    /// Limits that the test of the store has found. Empty except in the answer to adding or changing the store.
+    pub warnings: Vec<ReasonView>,
 }
 
 impl From<v1::BackupStore> for BackupStoreView {
@@ -53,6 +65,30 @@ impl From<v1::BackupStore> for BackupStoreView {
             cluster_backup_failure: ReasonView::from_proto(store.cluster_backup_failure),
             key_id: some(store.key_id),
             created_ms: some(store.created_ms),
+            read_only: store.read_only.unwrap_or(false),
+            expire_deleted_days: store.expire_deleted_days.and_then(some),
+            total_bandwidth_kib_s: store.total_bandwidth_kib_s.and_then(some),
+            failure: ReasonView::from_proto(store.failure),
+            usage: store.usage.map(Into::into),
+            warnings: ReasonView::list(store.warnings),
+        }
+    }
+}
+
+/// The space that backups take in a store.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, ToSchema)]
+pub struct BackupUsageView {
+    /// Size of the files, in bytes.
+    pub stored_bytes: u64,
+    /// Part of that size which no backup needed after the last pruning, in bytes.
+    pub unused_bytes: u64,
+}
+
+impl From<v1::BackupUsage> for BackupUsageView {
+    fn from(usage: v1::BackupUsage) -> Self {
+        Self {
+            stored_bytes: usage.stored_bytes,
+            unused_bytes: usage.unused_bytes,
         }
     }
 }
@@ -187,6 +223,14 @@ pub struct VmBackupView {
     pub bytes_stored: u64,
     /// Number of the backup's repository, which is the folder `vms/UUID/GENERATION` of the store.
     pub generation: u32,
+    /// Reasons why the backup is weaker than was asked for, such as a failed freeze.
+    pub warnings: Vec<ReasonView>,
+    /// Names of the VM's volumes that were excluded from the backup.
+    pub excluded: Vec<String>,
+    /// Whether the backup is protected from retention, expiry and deletion.
+    pub protected: bool,
+    /// Reason why the backup does not restore; null if no damage is known.
+    pub damage: Option<ReasonView>,
 }
 
 view_enum! {
@@ -240,6 +284,10 @@ impl From<v1::VmBackup> for VmBackupView {
             bytes_read: backup.bytes_read,
             bytes_stored: backup.bytes_stored,
             generation: backup.generation,
+            warnings: ReasonView::list(backup.warnings),
+            excluded: backup.excluded,
+            protected: backup.protected,
+            damage: ReasonView::from_proto(backup.damage),
         }
     }
 }
@@ -249,16 +297,21 @@ impl From<v1::VmBackup> for VmBackupView {
 pub struct VmBackupListView {
     /// Backups, newest first.
     pub backups: Vec<VmBackupView>,
-    /// Reasons why stores, repositories or backups could not be read. The list is complete if there are none.
+    /// Reasons why stores, repositories or backups are unreadable or missing. The list is complete if there are none.
     pub problems: Vec<ReasonView>,
+    /// Whether the time was not enough. The same request continues, and returns these backups too.
+    pub incomplete: bool,
+    /// Notes about other VMs that had the requested name, and have backups.
+    pub notes: Vec<ReasonView>,
 }
 
 impl From<v1::ListVmBackupsResponse> for VmBackupListView {
     fn from(response: v1::ListVmBackupsResponse) -> Self {
-        let problems = response.problems.into_iter().map(Some);
         Self {
             backups: response.backups.into_iter().map(Into::into).collect(),
-            problems: problems.filter_map(ReasonView::from_proto).collect(),
+            problems: ReasonView::list(response.problems),
+            incomplete: response.incomplete,
+            notes: ReasonView::list(response.notes),
         }
     }
 }
@@ -290,6 +343,14 @@ pub struct BackupStatusView {
     pub vm_deleted: bool,
     /// Whether two scheduled runs have passed without a good backup.
     pub overdue: bool,
+    /// All known problems, the worst first.
+    pub problems: Vec<BackupProblemView>,
+    /// Space used by the VM's backups in the store; null if it has not been measured.
+    pub usage: Option<BackupUsageView>,
+    /// Time at which the backups of the deleted VM expire, in Unix milliseconds; null for never.
+    pub expires_ms: Option<u64>,
+    /// Names of the VM's volumes that are excluded from backups.
+    pub excluded: Vec<String>,
 }
 
 impl From<v1::BackupStatus> for BackupStatusView {
@@ -307,6 +368,33 @@ impl From<v1::BackupStatus> for BackupStatusView {
             operation: some(status.operation),
             vm_deleted: status.vm_deleted,
             overdue: status.overdue,
+            problems: status.problems.into_iter().map(Into::into).collect(),
+            usage: status.usage.map(Into::into),
+            expires_ms: some(status.expires_ms),
+            excluded: status.excluded,
+        }
+    }
+}
+
+/// A problem with the backups of a VM.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, ToSchema)]
+pub struct BackupProblemView {
+    /// Kind of the problem: `damaged`, `missing`, `store-failed`, `failed`, `overdue`, `unscheduled`, `degraded` or
+    /// `maintenance-failed`. Later versions may add kinds.
+    pub kind: String,
+    /// Name of the policy concerned; null if there is none.
+    pub policy: Option<String>,
+    /// Cause of the problem.
+    pub reason: ReasonView,
+}
+
+impl From<v1::BackupProblem> for BackupProblemView {
+    fn from(problem: v1::BackupProblem) -> Self {
+        let v1::Reason { code, message, .. } = problem.reason.unwrap_or_default();
+        Self {
+            kind: problem.kind,
+            policy: some(problem.policy),
+            reason: ReasonView { code, message },
         }
     }
 }

@@ -55,8 +55,8 @@ pub use availability::{
     AvailabilityView, AvailabilityWarningView, UndecidedHostView, WitnessChoiceView, WitnessMode, WitnessView,
 };
 pub use backup::{
-    BackupConsistency, BackupDiskView, BackupPolicyView, BackupRetentionView, BackupStatusView,
-    BackupStoreView, UndeletedFilesView, VmBackupListView, VmBackupView,
+    BackupConsistency, BackupDiskView, BackupPolicyView, BackupProblemView, BackupRetentionView,
+    BackupStatusView, BackupStoreView, BackupUsageView, UndeletedFilesView, VmBackupListView, VmBackupView,
 };
 pub use bmc::{BmcIdentity, BmcIdentityView};
 pub use boot::{BootDevice, BootMode};

@@ -14,6 +14,8 @@ pub struct PoolScanView {
     pub host: String,
     /// The differences.
     pub entries: Vec<PoolEntryView>,
+    /// Names of up to 100 entries of the pool's folder that Drover has not created.
+    pub loose_files: Vec<String>,
 }
 
 /// A difference between a pool and the cluster's volumes.
@@ -52,6 +54,7 @@ impl From<v1::PoolScan> for PoolScanView {
         Self {
             host: scan.host,
             entries: scan.entries.into_iter().map(PoolEntryView::from).collect(),
+            loose_files: scan.loose_files,
         }
     }
 }

@@ -32,6 +32,14 @@ impl ReasonView {
             })
     }
 
+    pub(crate) fn list(reasons: Vec<v1::Reason>) -> Vec<Self> {
+        reasons
+            .into_iter()
+            .map(Some)
+            .filter_map(Self::from_proto)
+            .collect()
+    }
+
     /// One line for people.
     pub fn line(&self) -> String {
         format!("{} [{}]", self.message, self.code)

@@ -167,6 +167,8 @@ pub struct VolumeView {
     pub vms: Vec<String>,
     /// Labels whose roles apply to the volume while no VM has it.
     pub kept_for: Vec<String>,
+    /// Whether backups of VMs leave the volume out.
+    pub backup_excluded: bool,
     /// Time of creation, in Unix milliseconds.
     pub created_ms: u64,
 }
@@ -225,6 +227,7 @@ impl From<v1::Volume> for VolumeView {
             shown_name: _,
             variables_of: _,
             kept_for,
+            backup_excluded,
             operation,
         } = volume;
         let state = match (filling, &reason) {
@@ -262,6 +265,7 @@ impl From<v1::Volume> for VolumeView {
             content: some(content),
             vms,
             kept_for,
+            backup_excluded,
             created_ms,
         }
     }

@@ -3,6 +3,7 @@
 //! Each backup inherits blobs from its parent, damaged ones too. So damage ends a generation: the next one is created, and
 //! backups go only to the newest. That needs no deletion, and works on append-only stores.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
@@ -116,7 +117,17 @@ pub fn remove_stale_locks(
 }
 
 pub(crate) fn list(repository: &Repository) -> Result<Listing, ApiError> {
+    read(repository, &snapshot_ids(repository)?)
+}
+
+pub(crate) fn snapshot_ids(repository: &Repository) -> Result<BTreeSet<Id>, ApiError> {
     let files = repository.list(FileKind::Snapshot)?;
+    Ok(files.into_iter().map(|(id, _)| id).collect())
+}
+
+/// Like [`list`], for these snapshots.
+pub(crate) fn read(repository: &Repository, snapshots: &BTreeSet<Id>) -> Result<Listing, ApiError> {
+    let files: Vec<Id> = snapshots.iter().copied().collect();
     let too_many = || {
         let path = &repository.path;
         damaged(format!(
@@ -129,7 +140,7 @@ pub(crate) fn list(repository: &Repository) -> Result<Listing, ApiError> {
     let bytes = AtomicUsize::new(0);
     let exceeds_limit =
         |backup: &VmBackup| bytes.fetch_add(backup.encoded_len(), Ordering::Relaxed) > LISTING_BYTES_MAX;
-    let summaries = map_in_parallel(&files, THREADS, |(id, _)| match load(repository, *id) {
+    let summaries = map_in_parallel(&files, THREADS, |id| match load(repository, *id) {
         Ok(Some(snapshot)) if exceeds_limit(&snapshot.backup) => Err(too_many()),
         Ok(snapshot) => Ok(Ok(snapshot.map(|snapshot| {
             let listed = ListedBackup {

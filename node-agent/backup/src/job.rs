@@ -7,7 +7,7 @@ use std::time::Duration;
 use drover_proto::{ApiError, Code};
 
 use crate::lock::LockTiming;
-use crate::store::Store;
+use crate::store::{RETRY_TIME_MAX, Store};
 use crate::tasks::Progress;
 
 /// The timeouts and intervals of a job. Tests shorten them.
@@ -17,6 +17,8 @@ pub struct Timing {
     pub lock: LockTiming,
     /// The time between two checkpoints of a backup.
     pub checkpoint: Duration,
+    /// How long a failed request to the store is repeated.
+    pub retry: Duration,
 }
 
 impl Default for Timing {
@@ -27,6 +29,7 @@ impl Default for Timing {
                 refresh: Duration::from_secs(300),
             },
             checkpoint: Duration::from_secs(300),
+            retry: RETRY_TIME_MAX,
         }
     }
 }

@@ -6,7 +6,7 @@
 
 use std::collections::HashMap;
 
-use drover_backup_protocol::block_bytes;
+use drover_backup_protocol::{INITRD_SLOT, KERNEL_SLOT, block_bytes};
 use drover_proto::ApiError;
 
 use crate::format::damaged;
@@ -20,7 +20,9 @@ const GROUP_BYTES: u64 = 256 * SEGMENT_BYTES;
 /// Size limit for the tree of a segment, a group or a backup's root, in bytes. Real trees reach 34 KiB.
 pub const TREE_BYTES_MAX: usize = 64 << 10;
 /// Size limit for the tree of a disk, in bytes. A 64 TiB disk needs 2 MiB.
-const DISK_TREE_BYTES_MAX: usize = 4 << 20;
+pub const DISK_TREE_BYTES_MAX: usize = 4 << 20;
+/// The size of the blobs of a single saved file, in bytes.
+pub const FILE_BLOB_BYTES: u64 = 1 << 20;
 const SEGMENT_FILE: &str = "data";
 
 /// A part of a disk that one blob describes.
@@ -54,6 +56,11 @@ impl Geometry {
     pub fn start(self, level: Level, offset: u64) -> u64 {
         offset - offset % self.span(level)
     }
+}
+
+/// Whether the slot is that of the kernel or the initrd.
+pub fn is_image(slot: u32) -> bool {
+    [KERNEL_SLOT, INITRD_SLOT].contains(&slot)
 }
 
 pub fn disk_name(slot: u32) -> String {
@@ -113,6 +120,12 @@ pub fn read_root(reader: &Reader, root: Id) -> Result<HashMap<String, Id>, ApiEr
         .collect())
 }
 
+/// The tree of a disk in the root of the backup with the ID `backup`.
+pub fn disk_tree(root: &HashMap<String, Id>, backup: &str, slot: u32) -> Result<Id, ApiError> {
+    let tree = root.get(&disk_name(slot)).copied();
+    tree.ok_or_else(|| damaged(format!("backup {backup} lacks its disk {slot}")))
+}
+
 /// The groups of a disk.
 pub fn read_disk(reader: &Reader, disk: Id, geometry: Geometry) -> Result<Vec<Option<Id>>, ApiError> {
     read_folder(
@@ -134,15 +147,10 @@ pub fn read_group(
     read_folder(reader, group, TREE_BYTES_MAX, count)
 }
 
-/// Reads a folder's tree and checks that its children exist, because a backup reuses most of them without reading them.
 fn read_folder(reader: &Reader, id: Id, bytes_max: usize, count: u64) -> Result<Vec<Option<Id>>, ApiError> {
-    let children = reader
+    reader
         .request_one(id, bytes_max)?
-        .open(|json| parse_folder(&json, count))?;
-    for child in children.iter().flatten() {
-        reader.locate(*child, TREE_BYTES_MAX)?;
-    }
-    Ok(children)
+        .open(|json| parse_folder(&json, count))
 }
 
 /// The error for a completed backup that lacks the data at `offset`.
@@ -167,6 +175,23 @@ impl Zeros {
             geometry,
             ids: HashMap::new(),
         }
+    }
+
+    /// The offsets and IDs of the non-zero parts among consecutive parts that start at `first`.
+    pub fn with_data(
+        &mut self,
+        level: Level,
+        first: u64,
+        parts: impl IntoIterator<Item = Option<Id>>,
+    ) -> Result<Vec<(u64, Id)>, ApiError> {
+        let mut with_data = Vec::new();
+        for (offset, id) in (first..).step_by(self.geometry.span(level) as usize).zip(parts) {
+            let id = id.ok_or_else(|| missing(offset))?;
+            if id != self.id(level, offset, &mut |_, content| Ok(Id::of(content)))? {
+                with_data.push((offset, id));
+            }
+        }
+        Ok(with_data)
     }
 
     /// The ID of an all-zero part at `offset`. Each of its blobs is passed to `sink` once.

@@ -1,17 +1,19 @@
 //! Writes and reads the backups of VMs, in restic's repository format; see `docs/internals/backup-format.md`.
 //!
 //! ```text
-//!   work ──> backup, restore, listing, maintain
+//!   work ──> backup, restore, listing, maintain, check
 //!              ├── layout: disks as trees
 //!              ├── writer, reader, index: blobs in packs
-//!              └── catalog, lock ──> repository ──> store
+//!              └── hints, catalog, lock ──> repository ──> store
 //! ```
 //!
 //! All of them use `format`, which encodes and decodes the files and does no IO.
 
 mod backup;
 pub mod catalog;
+mod check;
 mod format;
+mod hints;
 mod index;
 mod job;
 mod layout;

@@ -1,20 +1,24 @@
 //! Store queries of the controllers: the key check, and listing VMs and their backups.
 
 use std::cmp::Reverse;
+use std::sync::Arc;
 
 use drover_backup_protocol::worker::MESSAGE_BYTES_MAX;
 use drover_proto::v1::{RepositoryAccess, VmBackup, WorkerList, WorkerResult};
 use drover_proto::{ApiError, Code};
 use prost::Message;
 
-use crate::catalog;
-use crate::format::damaged;
+use crate::format::snapshot::Snapshot;
+use crate::format::{damaged, split_damage};
 use crate::job::Job;
 use crate::lock::Lock;
 use crate::repository::{self, Repository};
 use crate::tasks::map_in_parallel;
+use crate::{catalog, hints, restore};
 
-/// Number of repositories listed concurrently.
+/// Number of hints that are followed concurrently, with one request at a time each.
+const HINT_THREADS: usize = 128;
+/// Number of repositories whose snapshots are read concurrently, with many requests at a time each.
 const THREADS: usize = 8;
 const PROBLEMS_MAX: usize = 1000;
 
@@ -50,8 +54,22 @@ pub fn list(job: &Job, request: &WorkerList) -> Result<WorkerResult, ApiError> {
         Err(error) if error.code == Code::StoreUnreachable => Err(error),
         listed => Ok(listed.unwrap_or_else(|problem| (Vec::new(), vec![problem]))),
     };
-    let (mut all, mut problems) = (Vec::new(), Vec::new());
-    for (backups, more) in map_in_parallel(&request.repositories, THREADS, list_one)? {
+    let (mut all, mut problems, mut unread) = (Vec::new(), Vec::new(), Vec::new());
+    if request.newest_only {
+        let hinted = map_in_parallel(&request.repositories, HINT_THREADS, |access| {
+            job.progress.step();
+            Ok(hints::newest(&job.store, access)?.map(|(_, snapshot)| snapshot.backup))
+        })?;
+        for (backup, access) in hinted.into_iter().zip(&request.repositories) {
+            match backup {
+                Some(backup) => all.push(backup),
+                None => unread.push(access.clone()),
+            }
+        }
+    } else {
+        unread.clone_from(&request.repositories);
+    }
+    for (backups, more) in map_in_parallel(&unread, THREADS, list_one)? {
         all.extend(backups);
         problems.extend(more);
     }
@@ -99,27 +117,51 @@ fn backups(
     Ok((backups, problems))
 }
 
-fn describe(job: &Job, access: &RepositoryAccess, name: &str) -> Result<WorkerResult, ApiError> {
-    let is_latest = name == "latest";
-    let (backups, mut problems) = backups(job, access, is_latest)?;
-    let backup = backups.into_iter().find(|backup| is_latest || backup.id == name);
-    // Report an unreadable snapshot, because it may be the requested backup.
-    if (is_latest || backup.is_none())
-        && let Some(mut problem) = problems.pop()
-    {
-        problem.message += "; choose an ID that `ctl backup list` shows";
-        return Err(problem);
+/// Finds the backup with this ID, or the newest one for "latest".
+fn find(job: &Job, access: &RepositoryAccess, name: &str) -> Result<(Arc<Repository>, Snapshot), ApiError> {
+    let generations = catalog::generations(&job.store, access)?;
+    let mut id = name.to_owned();
+    if name == "latest" {
+        if let Some(found) = hints::newest(&job.store, access)?
+            && generations.last() == Some(&found.0.generation)
+        {
+            return Ok(found);
+        }
+        let (mut backups, mut problems) = backups(job, access, true)?;
+        // Report an unreadable snapshot, because it may be the newest.
+        if let Some(problem) = problems.pop() {
+            return Err(problem);
+        }
+        id = backups.pop().ok_or_else(|| catalog::not_found(access, name))?.id;
     }
-    let backup = backup.ok_or_else(|| catalog::not_found(access, name))?;
-    let repository = Repository::open(&job.store, access, backup.generation)?;
-    let snapshot = catalog::find(&repository, &backup.id)?.ok_or_else(|| catalog::not_found(access, name))?;
+    let mut failure = catalog::not_found(access, name);
+    for generation in generations.into_iter().rev() {
+        let found = Repository::open(&job.store, access, generation).and_then(|repository| {
+            Ok(catalog::find(&repository, &id)?.map(|snapshot| (repository, snapshot)))
+        });
+        match split_damage(found)? {
+            Ok(Some(found)) => return Ok(found),
+            Ok(None) => {}
+            Err(damage) => failure = damage,
+        }
+    }
+    Err(failure)
+}
+
+fn describe(job: &Job, access: &RepositoryAccess, name: &str) -> Result<WorkerResult, ApiError> {
+    let (repository, mut snapshot) = split_damage(find(job, access, name))?.map_err(|mut damage| {
+        damage.message += "; choose an ID that `ctl backup list` shows";
+        damage
+    })?;
+    restore::add_image_digests(&repository, &mut snapshot, &job.scratch);
+    let backup = &snapshot.backup;
     let blame = |error| repository.blame(&format!("backup {}", backup.id), error);
     let vm = snapshot.vm().map_err(blame)?;
     if vm.spec.as_ref().is_some_and(|spec| spec.uuid != backup.uuid) {
         return Err(blame(damaged("it describes another VM")));
     }
     Ok(WorkerResult {
-        backups: vec![backup],
+        backups: vec![snapshot.backup],
         vm: Some(vm),
         ..WorkerResult::default()
     })

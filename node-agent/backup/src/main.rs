@@ -7,12 +7,12 @@ use std::fs::File;
 use std::io::{self, IsTerminal};
 use std::os::fd::AsFd;
 use std::process::ExitCode;
-use std::sync::{Arc, mpsc};
+use std::sync::mpsc;
 use std::thread;
 use std::time::{Duration, Instant};
 
 use drover_backup::{Progress, Timing};
-use drover_backup_protocol::worker::{PROGRAM, read_message, write_message};
+use drover_backup_protocol::worker::{self, PROGRAM, write_message};
 use drover_proto::v1::worker_event::Event;
 use drover_proto::v1::worker_request::Work;
 use drover_proto::v1::{WorkerEvent, WorkerRequest};
@@ -57,7 +57,7 @@ fn run() -> ExitCode {
     // Maintenance reports no progress and has its own timeout for restic.
     let can_stall = !matches!(request.work, Some(Work::Maintain(_)));
     let (sender, events) = mpsc::channel();
-    let progress = Arc::new(Progress::default());
+    let progress = Progress::default();
     let shared = progress.clone();
     thread::spawn(move || {
         let ready = |ready| drop(sender.send(Event::Ready(ready)));
@@ -106,7 +106,7 @@ fn share_one_heap() {
 
 fn read_request() -> io::Result<(File, WorkerRequest)> {
     let mut socket = File::from(io::stdin().as_fd().try_clone_to_owned()?);
-    let request = read_message(&mut socket)?;
+    let request = worker::read_request(&mut socket)?;
     Ok((socket, request))
 }
 

@@ -1,5 +1,6 @@
 //! Opens a restic repository in a store, and reads and writes its files with hash verification.
 
+use std::collections::HashSet;
 use std::ops::Range;
 use std::sync::Arc;
 
@@ -57,7 +58,7 @@ impl Repository {
             None if config.is_some() => return Err(damaged(format!("repository {path} has no key file"))),
             None => {
                 // Require the key-check repository, because a server whose storage is not mounted looks like an empty store.
-                if access.folder != KEY_CHECK && !exists(&**store, &format!("{KEY_CHECK}/1"))? {
+                if access.folder != KEY_CHECK && !has_key_check(&**store)? {
                     let message = format!(
                         "repository {path} cannot be created, because the backup store has lost its repository {KEY_CHECK}; check that the store's storage is mounted"
                     );
@@ -150,15 +151,50 @@ impl Repository {
     /// Reads exactly this range of a pack.
     pub fn read_pack(&self, pack: Id, range: Range<u64>) -> Result<Vec<u8>, ApiError> {
         let length = range.end - range.start;
-        let cause = match self
-            .store
-            .get(&self.path, FileKind::Pack, &pack.to_string(), range)?
-        {
-            Some(bytes) if bytes.len() as u64 == length => return Ok(bytes),
-            Some(_) => "it is too short",
-            None => "it is missing",
-        };
-        Err(self.blame(&format!("pack {}", pack.short()), damaged(cause)))
+        let bytes = self.read_pack_at_most(pack, range)?;
+        let bytes = bytes.ok_or_else(|| self.missing_pack(pack))?;
+        if bytes.len() as u64 != length {
+            return Err(self.short_pack(pack));
+        }
+        Ok(bytes)
+    }
+
+    /// Reads as much of this range as the pack has. `None`: there is no such pack.
+    pub fn read_pack_at_most(&self, pack: Id, range: Range<u64>) -> Result<Option<Vec<u8>>, ApiError> {
+        self.store
+            .get(&self.path, FileKind::Pack, &pack.to_string(), range)
+    }
+
+    /// The error for a pack that the store lacks.
+    pub fn missing_pack(&self, pack: Id) -> ApiError {
+        self.blame(&format!("pack {}", pack.short()), damaged("it is missing"))
+    }
+
+    /// The error for a pack that ends before one of its blobs.
+    pub fn short_pack(&self, pack: Id) -> ApiError {
+        self.blame(&format!("pack {}", pack.short()), damaged("it is too short"))
+    }
+
+    /// Fails if files may have seemed absent because the storage is not mounted, or because of a prune since `indexes` were
+    /// listed. A prune deletes a pack only after the index files that name it.
+    pub fn confirm_view(&self, indexes: &[(Id, u64)]) -> Result<(), ApiError> {
+        require_key_check(&*self.store)?;
+        let listed: HashSet<Id> = self
+            .list(FileKind::Index)?
+            .into_iter()
+            .map(|(id, _)| id)
+            .collect();
+        // Some REST servers return empty listings while their storage fails.
+        if indexes.is_empty() != listed.is_empty() || indexes.iter().any(|(id, _)| !listed.contains(id)) {
+            return Err(self.pruned());
+        }
+        Ok(())
+    }
+
+    /// The error for an index file that has disappeared.
+    pub fn pruned(&self) -> ApiError {
+        let message = format!("repository {} was pruned while it was read; try again", self.path);
+        ApiError::new(Code::BackupInterrupted, message)
     }
 
     pub fn delete(&self, kind: FileKind, id: Id) -> Result<(), ApiError> {
@@ -169,6 +205,22 @@ impl Repository {
 /// Whether the creation of a repository has begun.
 pub fn exists(store: &dyn Store, path: &str) -> Result<bool, ApiError> {
     Ok(read_config(store, path)?.is_some() || !store.list(path, FileKind::Key)?.is_empty())
+}
+
+/// Whether the store has its key check. A server whose storage is not mounted has none.
+pub fn has_key_check(store: &dyn Store) -> Result<bool, ApiError> {
+    exists(store, &format!("{KEY_CHECK}/1"))
+}
+
+pub fn require_key_check(store: &dyn Store) -> Result<(), ApiError> {
+    has_key_check(store)?.then_some(()).ok_or_else(lost_key_check)
+}
+
+pub fn lost_key_check() -> ApiError {
+    let message = format!(
+        "the backup store has lost its repository {KEY_CHECK}; check that the store's storage is mounted"
+    );
+    ApiError::new(Code::StoreRefused, message)
 }
 
 fn read_config(store: &dyn Store, path: &str) -> Result<Option<Vec<u8>>, ApiError> {

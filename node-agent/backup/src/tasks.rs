@@ -110,12 +110,12 @@ pub(crate) fn map_in_parallel<I: Sync, T: Send>(
     results.into_iter().map(|(_, result)| result).collect()
 }
 
-/// Progress of a request.
-#[derive(Debug, Default)]
+/// Progress of a request. Clones share their counters.
+#[derive(Clone, Debug, Default)]
 pub struct Progress {
-    bytes_done: AtomicU64,
-    bytes_total: AtomicU64,
-    steps: AtomicU64,
+    bytes_done: Arc<AtomicU64>,
+    bytes_total: Arc<AtomicU64>,
+    steps: Arc<AtomicU64>,
 }
 
 impl Progress {

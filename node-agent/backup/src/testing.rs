@@ -11,8 +11,11 @@ use drover_proto::v1::{
     WorkerBackup, WorkerList, WorkerOpenStore, WorkerReady, WorkerRequest, WorkerRestore, WorkerResult,
 };
 
+use crate::format::id::Id;
+use crate::hints::Hint;
 use crate::job::broken_stream;
-use crate::{Progress, Timing};
+use crate::repository::Repository;
+use crate::{Progress, Timing, catalog, store};
 
 /// The UUID of the tests' VM.
 pub const UUID: &str = "0a1b2c3d-0000-8000-8000-000000000001";
@@ -42,6 +45,21 @@ pub struct Outcome {
 }
 
 impl Outcome {
+    /// The last disk that was restored.
+    pub fn disk(&self) -> Result<Vec<u8>, ApiError> {
+        let (mut stream, mut disk) = (StreamReader::new(&self.output[..]), Vec::new());
+        loop {
+            match stream.next_frame().map_err(broken_stream)? {
+                Frame::Disk(header) => disk = vec![0; header.size_bytes as usize],
+                Frame::Data { offset, data, .. } => {
+                    disk[offset as usize..][..data.len()].copy_from_slice(data)
+                }
+                Frame::Zeros { .. } => {}
+                Frame::End(_) => return Ok(disk),
+            }
+        }
+    }
+
     /// The backup that was taken.
     pub fn backup(&self) -> VmBackup {
         self.result
@@ -146,6 +164,7 @@ impl TestVm {
             backup: backup.id.clone(),
             generation: backup.generation,
             slots: backup.disks.iter().map(|disk| disk.slot).collect(),
+            ..WorkerRestore::default()
         }
     }
 
@@ -157,20 +176,34 @@ impl TestVm {
 
     /// Restores a backup's last disk into memory.
     pub fn read_backup(&self, backup: &VmBackup) -> Result<Vec<u8>, ApiError> {
-        let output = self
-            .run(Work::Restore(self.restore_work(backup)), io::empty())?
-            .output;
-        let (mut stream, mut disk) = (StreamReader::new(&output[..]), Vec::new());
-        loop {
-            match stream.next_frame().map_err(broken_stream)? {
-                Frame::Disk(header) => disk = vec![0; header.size_bytes as usize],
-                Frame::Data { offset, data, .. } => {
-                    disk[offset as usize..][..data.len()].copy_from_slice(data)
-                }
-                Frame::Zeros { .. } => {}
-                Frame::End(_) => return Ok(disk),
-            }
+        self.run(Work::Restore(self.restore_work(backup)), io::empty())?
+            .disk()
+    }
+
+    /// Repeats the VM's newest backup on each of the next `days`, much faster than backups would. `put` must add each
+    /// snapshot file to the store, under the given name. Returns the ID of the last one.
+    pub fn repeat_backup(
+        &self,
+        backup: &VmBackup,
+        days: u32,
+        put: &mut dyn FnMut(String, Vec<u8>),
+    ) -> Result<String, ApiError> {
+        let (store, generation) = (store::open(&self.store)?, backup.generation);
+        let repository = Repository::open(&store, &self.repository, generation)?;
+        let snapshot = catalog::find(&repository, &backup.id)?;
+        let mut snapshot = snapshot.ok_or_else(|| catalog::not_found(&self.repository, &backup.id))?;
+        let mut last = None;
+        for _ in 0..days {
+            snapshot.record.sequence += 1;
+            snapshot.backup.time_ms += 86_400_000;
+            let file = repository.cipher.seal_file(&snapshot.encode())?;
+            put(last.insert(Id::of(&file)).to_string(), file);
         }
+        let Some(newest) = last else {
+            return Ok(backup.id.clone());
+        };
+        Hint { generation, newest }.save(&*store, &self.repository, &catalog::snapshot_ids(&repository)?);
+        Ok(newest.short())
     }
 
     /// Lists the backups of all generations, the newest first.

@@ -1,6 +1,7 @@
 //! Dispatches one request of the backup worker.
 
 use std::io::{Read, Write};
+use std::sync::Arc;
 use std::time::Duration;
 
 use drover_proto::v1::worker_request::Work;
@@ -9,7 +10,7 @@ use drover_proto::{ApiError, Code};
 
 use crate::job::{Job, Timing};
 use crate::tasks::Progress;
-use crate::{backup, listing, maintain, restore, store};
+use crate::{backup, check, listing, maintain, restore, store};
 
 /// Does the work of a request. `socket` carries the disk stream or file, and `ready` is called before a backup reads it.
 ///
@@ -24,17 +25,13 @@ pub fn serve(
 ) -> Result<WorkerResult, ApiError> {
     let access = request.store.as_ref().ok_or_else(|| lacks("store"))?;
     let job = Job {
-        store: store::open(access)?,
+        store: Arc::new(store::open_with_retry_time(access, timing.retry)?),
         scratch: match &request.scratch_folder[..] {
             "" => std::env::temp_dir(),
             folder => folder.into(),
         },
         timing,
         progress,
-    };
-    let with_backup = |backup| BackupJobResult {
-        backup: Some(backup),
-        ..BackupJobResult::default()
     };
     let mut result = WorkerResult::default();
     match request
@@ -46,30 +43,28 @@ pub fn serve(
             result.uuids = listing::open_store(&job, given(&work.key_check)?, work.create)?
         }
         Work::List(work) => result = listing::list(&job, work)?,
+        Work::CheckStore(work) => {
+            given(&work.key_check)?;
+            given(&work.trial)?;
+            result.findings = check::check_store(&job, access, work)?;
+        }
+        Work::Wrapped(_) => return Err(lacks("unwrapped work")),
         Work::Backup(work) => {
-            result.job = Some(with_backup(backup::take(
-                &job,
-                given(&work.repository)?,
-                work,
-                socket,
-                ready,
-            )?))
+            result.job = Some(backup::take(&job, given(&work.repository)?, work, socket, ready)?)
         }
         Work::SaveFile(work) => {
-            result.job = Some(with_backup(backup::save_file(
-                &job,
-                given(&work.repository)?,
-                work,
-                socket,
-            )?))
+            result.job = Some(BackupJobResult {
+                backup: Some(backup::save_file(&job, given(&work.repository)?, work, socket)?),
+                ..BackupJobResult::default()
+            })
         }
         Work::Restore(work) => {
-            restore::restore(&job, given(&work.repository)?, work, socket)?;
-            result.job = Some(BackupJobResult::default());
+            let repository = given(&work.repository)?;
+            result.job = Some(restore::restore(&job, access, repository, work, socket)?);
         }
         Work::Maintain(work) => {
             given(&work.repository)?;
-            result.job = Some(maintain::run(access, work, &job.scratch)?);
+            result.job = Some(maintain::run(job.store.clone(), access, work, &job.scratch)?);
         }
         Work::Undelete(work) => {
             let cursor = result

@@ -2,6 +2,7 @@
 #![allow(clippy::unwrap_used)]
 
 mod common;
+mod restores;
 
 use std::time::Duration;
 use std::{fs, io};
@@ -9,9 +10,9 @@ use std::{fs, io};
 use common::{BLOCK, Fixture, SEGMENT, before_end, change, data, flip_bit};
 use drover_backup::testing::{self, TestVm, UUID, sample, whole_stream};
 use drover_backup::{catalog, store};
-use drover_backup_protocol::stream::{Extent, Frame};
+use drover_backup_protocol::stream::{Extent, Frame, write_warning};
 use drover_proto::v1::worker_request::Work;
-use drover_proto::v1::{RepositoryAccess, WorkerList, WorkerOpenStore};
+use drover_proto::v1::{ExcludedDisk, RepositoryAccess, WorkerList, WorkerOpenStore};
 use drover_proto::{ApiError, Code};
 
 fn code<T: std::fmt::Debug>(result: Result<T, ApiError>) -> Code {
@@ -28,6 +29,8 @@ fn incremental_backup_stores_only_changed_blocks() {
         (&ready.base[..], &ready.no_base[..]),
         ("", "this is the first backup")
     );
+    let previous = [&first, &second].map(|taken| taken.result.job.clone().unwrap().previous_backup);
+    assert_eq!(previous, [Some(String::new()), Some(first.backup().id)]);
     assert_eq!(second.ready.unwrap().base, ready.instant);
     assert!(backup.bytes_stored < BLOCK as u64, "{backup:?}");
     assert!(fixture.vm.read_backup(&backup).unwrap() == disk);
@@ -92,6 +95,60 @@ fn audit_counts_and_stores_untracked_changes() {
         .backup();
     assert_eq!(backup.disks[0].untracked_blocks, 3, "blocks 1, 4 and 5");
     assert!(fixture.vm.read_backup(&backup).unwrap() == disk);
+}
+
+#[test]
+fn slice_audit_counts_untracked_changes_and_keeps_the_rest() {
+    let (fixture, mut disk) = (Fixture::new(), sample(1, 6 * BLOCK));
+    fixture.vm.write_backup(&disk, "", 1).unwrap();
+    change(&mut disk, 2, &[0, 2]);
+    let pieces = [
+        data(0, &disk[..BLOCK], true),
+        data(2 * BLOCK, &disk[2 * BLOCK..4 * BLOCK], false),
+    ];
+    let stream = testing::stream(disk.len() as u64, Extent::SliceAudit, pieces);
+    let backup = fixture.take(&stream[..]).unwrap().backup();
+    assert_eq!(backup.disks[0].untracked_blocks, 1);
+    assert!(fixture.vm.read_backup(&backup).unwrap() == disk);
+}
+
+#[test]
+fn warnings_exclusions_and_digests_are_stored() {
+    let Fixture { folder: _folder, vm } = Fixture::new();
+    let (mut work, mut stream) = (vm.backup_work("", 1), Vec::new());
+    work.disks[0].blake3 = "a".repeat(64);
+    work.vm.as_mut().unwrap().excluded = vec![ExcludedDisk {
+        volume: "swap".into(),
+        ..ExcludedDisk::default()
+    }];
+    write_warning(&mut stream, "no freeze").unwrap();
+    stream.extend(whole_stream(&[1]));
+    vm.run(Work::Backup(work), &stream[..]).unwrap();
+    let backup = vm.list().unwrap().backups.remove(0);
+    assert_eq!(
+        backup.warnings,
+        [ApiError::new(Code::BackupDegraded, "no freeze").into()]
+    );
+    assert_eq!(backup.excluded, ["swap"]);
+    assert_eq!(backup.disks[0].blake3, "a".repeat(64));
+}
+
+#[test]
+fn newest_backups_are_listed_with_and_without_a_hint() {
+    let Fixture { folder, mut vm } = Fixture::new();
+    let (mut work, mut expected) = (WorkerList::default(), Vec::new());
+    for (uuid, time_ms) in [("a", 3), ("b", 2)] {
+        vm.repository.folder = format!("vms/{uuid}");
+        vm.write_backup(&[1], "", 1).unwrap();
+        expected.push(vm.write_backup(&[2], "", time_ms).unwrap());
+        work.repositories.push(vm.repository.clone());
+    }
+    work.newest_only = true;
+    fs::remove_dir_all(folder.path().join("newest/a")).unwrap();
+    assert_eq!(
+        vm.run(Work::List(work), io::empty()).unwrap().result.backups,
+        expected
+    );
 }
 
 #[test]
@@ -230,6 +287,11 @@ fn backup_starts_a_new_generation_after_a_missing_or_truncated_pack() {
         assert!(
             ready.base.is_empty() && ready.no_base.starts_with("pack "),
             "{ready:?}"
+        );
+        let damage = next.result.job.clone().unwrap().damage.unwrap();
+        assert_eq!(
+            (&damage.code[..], damage.message),
+            ("backup_damaged", ready.no_base)
         );
         assert_eq!(next.backup().generation, 2);
         assert!(fixture.vm.read_backup(&next.backup()).unwrap() == disk);

@@ -9,7 +9,7 @@ use std::path::Path;
 
 use drover_migration::zero::is_zero;
 use drover_proto::space::{Guard, Space, allocated_bytes};
-use rustix::fs::{Advice, SeekFrom, fadvise, ioctl_ficlone, seek};
+use rustix::fs::{Advice, SeekFrom, fadvise, fstatfs, ioctl_ficlone, seek};
 use rustix::io::Errno;
 
 /// Bytes copied between two calls of `may_continue`.
@@ -20,6 +20,8 @@ const PIECE_BYTES: usize = 64 << 10;
 const COPIES_MAX: u64 = 16;
 /// Bytes that a copy writes between two write-back requests.
 const WRITE_BACK_BYTES: u64 = 16 << 20;
+/// `f_type` (statfs(2)) of ZFS.
+const ZFS: i64 = 0x2fc1_2fc1;
 
 /// Copies `from` to `to`, which must be empty and at least as large. `may_continue` gets the number of processed bytes and
 /// returns false to cancel, which is an error.
@@ -46,9 +48,20 @@ fn copy_needing(needed: u64, from: &File, to: &File, may_continue: &dyn Fn(u64) 
     {
         space.check(needed)?;
     }
+    copy_data(from, to, bytes, fstatfs(from)?.f_type, may_continue)
+}
+
+/// Copies the first `bytes` of `from`, whose `f_type` is `file_system`.
+fn copy_data(
+    from: &File,
+    to: &File,
+    bytes: u64,
+    file_system: i64,
+    may_continue: &dyn Fn(u64) -> bool,
+) -> io::Result<()> {
     let (writer, mut block) = (GuardedWriter::default(), vec![0; BLOCK_BYTES]);
     let mut at = 0;
-    while let Some((start, end)) = next_data(from, at, bytes)? {
+    while let Some((start, end)) = next_data_on(|| Ok(file_system), from, at, bytes)? {
         at = start;
         while at < end {
             let left = usize::try_from(end - at).unwrap_or(BLOCK_BYTES);
@@ -138,10 +151,22 @@ pub fn stopped() -> io::Error {
 
 /// The next range at or after `at` that is not a hole.
 pub(crate) fn next_data(file: &File, at: u64, bytes: u64) -> io::Result<Option<(u64, u64)>> {
+    next_data_on(|| Ok(fstatfs(file)?.f_type), file, at, bytes)
+}
+
+/// `file_system` returns the file's `f_type`. It is called only for a hole, because it may ask a server.
+fn next_data_on(
+    file_system: impl FnOnce() -> io::Result<i64>,
+    file: &File,
+    at: u64,
+    bytes: u64,
+) -> io::Result<Option<(u64, u64)>> {
     if at >= bytes {
         return Ok(None);
     }
     match seek(file, SeekFrom::Data(at)) {
+        // OpenZFS before 2.1.14 and 2.2.2 reports false holes in a file that was just written (CVE-2023-49298).
+        found if found != Ok(at) && file_system()? == ZFS => Ok(Some((at, bytes))),
         Ok(start) => Ok(Some((start, seek(file, SeekFrom::Hole(start))?.min(bytes)))),
         // The rest of the file is a hole (lseek(2)).
         Err(Errno::NXIO) => Ok(None),
@@ -182,6 +207,32 @@ mod tests {
         assert_eq!(told.get(), bytes);
         let read = |name| std::fs::read(dir.path().join(name)).unwrap();
         assert!(read("from") == read("to"));
+    }
+
+    #[test]
+    fn copy_from_zfs_reads_all_holes_and_stays_sparse() {
+        let block = BLOCK_BYTES as u64;
+        for data_blocks in [&[][..], &[0], &[3], &[0, 3, 7]] {
+            let [from, to] = [(); 2].map(|()| tempfile::NamedTempFile::new().unwrap());
+            for file in [&from, &to] {
+                file.as_file().set_len(8 * block).unwrap();
+            }
+            for number in data_blocks {
+                from.as_file().write_all_at(&[7; 4096], number * block).unwrap();
+            }
+            let read = Cell::new(0);
+            copy_data(from.as_file(), to.as_file(), 8 * block, ZFS, &|done| {
+                assert!(
+                    done - read.replace(done) <= block,
+                    "{data_blocks:?}: skipped a hole before {done}"
+                );
+                true
+            })
+            .unwrap();
+            assert!(std::fs::read(&from).unwrap() == std::fs::read(&to).unwrap());
+            let allocated_max = ((data_blocks.len() + 1) * PIECE_BYTES) as u64;
+            assert!(allocated_bytes(to.as_file()) <= allocated_max, "{data_blocks:?}");
+        }
     }
 
     #[test]

@@ -8,7 +8,8 @@ use std::time::Duration;
 use drover_backup_protocol::tracking::{BackupInstant, ChangedBlocks, Record};
 use drover_proto::v1::{
     self, BackupJob, BackupJobResult, ForeignImage, HostDesired, HostSpec, Image, ImportImageRequest,
-    PoolStatus, PoolVolume, PrepareAdoptionRequest, Removal, Snapshot, SnapshotCopy, Volume, VolumeContent,
+    PoolStatus, PoolVolume, PrepareAdoptionRequest, ProbeBackupStoreRequest, Removal, Snapshot, SnapshotCopy,
+    StoreFinding, Volume, VolumeContent,
 };
 use drover_proto::{ApiError, Code};
 use tokio::sync::{Mutex, OnceCell, mpsc, watch};
@@ -247,6 +248,7 @@ impl Storage for LinuxStorage {
         spec.pool_limits = sizes::limits(self.pools.statuses());
         spec.supports_growth_trials = true;
         (spec.supports_backups, spec.lacks_restic) = self.backups.support();
+        spec.supports_backup_options = spec.supports_backups;
     }
 
     async fn wait_for_change(&self, spec: &HostSpec) {
@@ -300,6 +302,18 @@ impl Storage for LinuxStorage {
     async fn list_foreign_images(&self, name: &str) -> Result<Vec<ForeignImage>, ApiError> {
         let pool = self.backend(name, "this cluster")?;
         blocking(move || pool.foreign_images()).await
+    }
+
+    async fn list_loose_files(&self, name: &str) -> Result<Vec<String>, ApiError> {
+        let (pool, config) = (self.backend(name, "this cluster")?, self.config.clone());
+        blocking(move || {
+            let Some(pool) = pool.as_folder() else {
+                return Ok(Vec::new());
+            };
+            let folder = pool.claim(Code::Internal)?;
+            volumes::loose_files::list(folder, &config.images_dir).map_err(path_error(Code::Internal, folder))
+        })
+        .await
     }
 
     async fn list_snapshot_copies(&self, name: &str) -> Result<Vec<SnapshotCopy>, ApiError> {
@@ -552,6 +566,13 @@ impl Storage for LinuxStorage {
         }
         let backend_of = |volume: &Volume| self.backend_of(volume);
         self.backups.run(self, &backend_of, job, vmm, observer).await
+    }
+
+    async fn check_backup_store(
+        &self,
+        request: ProbeBackupStoreRequest,
+    ) -> Result<Vec<StoreFinding>, ApiError> {
+        self.backups.check_store(request).await
     }
 
     async fn remove(&self, removal: &Removal) -> Result<(), ApiError> {

@@ -28,8 +28,8 @@ use drover_backup_protocol::tracking::{BackupInstant, ChangedBlocks, Record};
 use drover_proto::ApiError;
 use drover_proto::v1::{
     BackupJob, BackupJobResult, ForeignImage, HostDesired, HostSpec, ImportImageRequest, PoolStatus,
-    PoolVolume, PrepareAdoptionRequest, Removal, Snapshot, SnapshotCopy, SnapshotProgress, Volume,
-    VolumeContent,
+    PoolVolume, PrepareAdoptionRequest, ProbeBackupStoreRequest, Removal, Snapshot, SnapshotCopy,
+    SnapshotProgress, StoreFinding, Volume, VolumeContent,
 };
 use tokio::sync::mpsc;
 use tokio::time::Instant;
@@ -83,6 +83,11 @@ pub trait Storage: Send + Sync {
 
     /// The RBD images in this pool that are not this cluster's.
     async fn list_foreign_images(&self, _pool: &str) -> Result<Vec<ForeignImage>, ApiError> {
+        Ok(Vec::new())
+    }
+
+    /// The names of the entries of this pool's folder that Drover has not created.
+    async fn list_loose_files(&self, _pool: &str) -> Result<Vec<String>, ApiError> {
         Ok(Vec::new())
     }
 
@@ -211,6 +216,14 @@ pub trait Storage: Send + Sync {
         _vmm: Option<Arc<VmmHandle>>,
         _observer: Observer<'_>,
     ) -> Result<BackupJobResult, ApiError> {
+        Err(backend::no_backups())
+    }
+
+    /// Tests a backup store from this host.
+    async fn check_backup_store(
+        &self,
+        _request: ProbeBackupStoreRequest,
+    ) -> Result<Vec<StoreFinding>, ApiError> {
         Err(backend::no_backups())
     }
 

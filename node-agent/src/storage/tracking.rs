@@ -58,6 +58,7 @@ pub(super) fn store(pool: &dyn RecordStore, volume: &Volume, mut record: Record)
         .load_record(volume)?
         .filter(|stored| stored.token == record.token)
     else {
+        tracing::warn!(volume = volume.name, token = ?record.token, "dropping its changed blocks: it has another fencing token or no data");
         return Ok(());
     };
     // Fill in the stamp for a served disk, because the VMM knows only the stamps of files.

@@ -326,7 +326,16 @@ async fn destroy(context: &Context, vmm: &VmmHandle, reason: Reason, kill: bool)
         force_kill(context, vmm).await;
     }
     let request = DestroyRequest { reason: Some(reason) };
-    let info = with_timeout(VMM_CALL_TIMEOUT, vmm.client.clone().destroy(request)).await?;
+    let limit = vmm
+        .newest_info()
+        .filter(|_| !kill)
+        .as_ref()
+        .and_then(task::answer_timeout);
+    let info = with_timeout(
+        limit.unwrap_or(VMM_CALL_TIMEOUT),
+        vmm.client.clone().destroy(request),
+    )
+    .await?;
     task::note_destroyed(vmm, info);
     Ok(())
 }

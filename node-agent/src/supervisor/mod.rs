@@ -44,7 +44,7 @@ const RETRY_INTERVAL: Duration = Duration::from_millis(200);
 const BACKOFF_MIN: Duration = Duration::from_millis(200);
 /// Longest pause after a failed attach or resize.
 const BACKOFF_MAX: Duration = Duration::from_secs(5);
-/// A VMM that still runs this long after it was asked to end is killed, unless it flushes tracked disks.
+/// A VMM that still runs this long after it was asked to end is killed, unless it has tracked disks.
 const DESTROY_GRACE: Duration = Duration::from_secs(3);
 
 struct VmmRecord {
@@ -443,7 +443,8 @@ impl VmmRecord {
     fn grace(&self) -> Duration {
         let info = self.vmm.info.borrow();
         let awaited = info.as_ref().filter(|_| !self.end_reported);
-        awaited.and_then(task::flush_timeout).unwrap_or(DESTROY_GRACE)
+        let limit = awaited.and_then(|info| task::flush_timeout(info).or(task::answer_timeout(info)));
+        limit.unwrap_or(DESTROY_GRACE)
     }
 
     fn observe(&self, nics: Vec<Nic>, addresses: BTreeMap<String, Vec<String>>) -> ObservedVmm {

@@ -8,11 +8,10 @@ use std::time::UNIX_EPOCH;
 
 use drover_backup_protocol::KERNEL_SLOT;
 use drover_backup_protocol::stream::{DiskHeader, Extent, Frame, StreamReader};
-use drover_backup_protocol::worker::{PROGRAM, write_message};
+use drover_backup_protocol::worker::{PROGRAM, read_request, write_message};
 use drover_proto::v1::worker_event::Event;
 use drover_proto::v1::*;
 use drover_proto::{ApiError, Code};
-use prost::Message;
 
 use crate::PATIENCE;
 use crate::fake_fleet::Call;
@@ -31,6 +30,7 @@ fn worker_file(world: &World, name: &str) -> PathBuf {
 
 fn job_result() -> BackupJobResult {
     BackupJobResult {
+        backup: Some(VmBackup::default()),
         newest_backup: "0123abcd".into(),
         ..BackupJobResult::default()
     }
@@ -44,6 +44,11 @@ fn install_worker(world: &World, script: &str) {
         instant: "now".into(),
         base: String::new(),
         no_base: "this is the first backup".into(),
+        knows_options: true,
+    };
+    let older = WorkerReady {
+        knows_options: false,
+        ..ready.clone()
     };
     let done = WorkerResult {
         job: Some(job_result()),
@@ -52,6 +57,7 @@ fn install_worker(world: &World, script: &str) {
     let failure = |code| Event::Failure(ApiError::new(code, "the worker's reason").into());
     for (name, event) in [
         ("ready", Event::Ready(ready)),
+        ("older", Event::Ready(older)),
         ("result", Event::Result(done)),
         ("full", failure(Code::StoreFull)),
         ("broken", failure(Code::BackupInterrupted)),
@@ -71,7 +77,8 @@ fn install_worker(world: &World, script: &str) {
 
 fn request(world: &World) -> worker_request::Work {
     let bytes = fs::read(worker_file(world, "request")).unwrap();
-    WorkerRequest::decode(&bytes[..]).unwrap().work.unwrap()
+    let framed = [&(bytes.len() as u32).to_le_bytes()[..], &bytes].concat();
+    read_request(&mut &framed[..]).unwrap().work.unwrap()
 }
 
 /// Adds a backup job to the desired state, and returns the job's id.
@@ -157,7 +164,11 @@ fn spec_with(volumes: &[Volume]) -> VmSpec {
 }
 
 fn take(epoch: u64, volumes: &[Volume]) -> backup_job::Work {
-    backup_job::Work::Take(TakeBackup {
+    take_with(epoch, volumes, |_| {})
+}
+
+fn take_with(epoch: u64, volumes: &[Volume], change: impl FnOnce(&mut TakeBackup)) -> backup_job::Work {
+    let mut take = TakeBackup {
         vm: Some(BackedUpVm {
             spec: Some(spec_with(volumes)),
             ..BackedUpVm::default()
@@ -165,7 +176,15 @@ fn take(epoch: u64, volumes: &[Volume]) -> backup_job::Work {
         volumes: volumes.to_vec(),
         epoch,
         ..TakeBackup::default()
-    })
+    };
+    change(&mut take);
+    backup_job::Work::Take(take)
+}
+
+fn received_warnings(world: &World) -> Vec<String> {
+    let mut reader = StreamReader::new(File::open(worker_file(world, "stream")).unwrap());
+    while !matches!(reader.next_frame().unwrap(), Frame::End(_)) {}
+    reader.warnings().to_vec()
 }
 
 /// Returns the disk contents that the worker received, by slot, and the backup's consistency if the stream is complete.
@@ -207,9 +226,47 @@ pub async fn stopped_vm_backup_includes_kernel_and_runs_at_low_priority() {
     };
     let names: Vec<&str> = backup.disks.iter().map(|disk| &*disk.name).collect();
     assert_eq!(names, ["root", "unused", "kernel"]);
+    assert_eq!(backup.disks[2].blake3, blake3::hash(b"any bytes").to_string());
+    assert!(received_warnings(&world).is_empty());
     let nice = fs::read_to_string(worker_file(&world, "nice")).unwrap();
     assert!(nice.trim().parse::<i32>().unwrap() >= 10, "{nice}");
     assert_eq!(files_in(&world.config.data_dir.join("backups")), 0);
+}
+
+pub async fn only_a_newer_worker_gets_warnings_and_slices_in_its_stream() {
+    let world = World::new().await;
+    let _agent = world.agent().await;
+    let work = take_with(0, &[used_volume(&world)], |take| {
+        take.audit_slice = Some(AuditSlice {
+            first: 0,
+            count: 1,
+            parts: 30,
+        });
+        take.warnings = vec![ApiError::new(Code::BackupDegraded, "the cluster's warning").into()];
+        take.vm.as_mut().unwrap().spec.as_mut().unwrap().initrd = "lost".into();
+    });
+    for (ready, is_newer) in [("ready", true), ("older", false)] {
+        install_worker(&world, &format!("cat {ready}; cat >stream; cat result"));
+        let done = result(&world, &begin(&world, ready, work.clone()))
+            .await
+            .backup
+            .unwrap();
+        assert_eq!(done.audited_slice, is_newer);
+        let mut warnings = received_warnings(&world);
+        assert_eq!(warnings.is_empty(), !is_newer);
+        warnings.extend(
+            done.backup
+                .unwrap()
+                .warnings
+                .into_iter()
+                .map(|warning| warning.message),
+        );
+        let [given, image] = &warnings[..] else {
+            panic!("{warnings:?}")
+        };
+        assert_eq!(given, "the cluster's warning");
+        assert!(image.contains("lacks image lost"), "{image}");
+    }
 }
 
 pub async fn the_stored_desired_state_has_no_password() {
@@ -306,6 +363,20 @@ pub async fn vmm_streams_a_live_backup_and_the_first_failure_is_reported() {
     let id = begin(&world, "no disk", take(1, &[]));
     fails(&world, &id, Code::BackupInterrupted, "the disk in slot 1").await;
 
+    install_worker(&world, "sed s/now/ten/ ready; cat >stream; cat result");
+    let excluding = take_with(1, &[], |take| {
+        take.vm.as_mut().unwrap().excluded = vec![ExcludedDisk {
+            slot: 1,
+            ..ExcludedDisk::default()
+        }];
+    });
+    let id = begin(&world, "excluded and unfrozen", excluding);
+    has_stage(SnapshotStage::Running).await;
+    world.happen("e1-start", "backup-unfrozen").await;
+    succeeds(&world, &id).await;
+    assert!(received(&world).0.into_keys().eq([KERNEL_SLOT]));
+    assert!(received_warnings(&world)[0].contains("not frozen: the guest's reason"));
+
     install_worker(&world, "sed s/now/two/ ready; cat >stream; cat broken");
     let id = begin(&world, "vmm fails", take(1, &volumes));
     has_stage(SnapshotStage::Running).await;
@@ -351,6 +422,7 @@ fn backup_in_store(world: &World, size: usize) -> backup_job::Work {
     backup_job::Work::Read(ReadBackup {
         backup: "0123abcd".into(),
         generation: 1,
+        allow_damage: false,
         disks: vec![
             disk(1, Some(volume("first", false)), ""),
             disk(2, Some(volume("second", false)), ""),
@@ -424,6 +496,53 @@ pub async fn a_failed_or_cancelled_restore_leaves_nothing() {
     until("their files are removed", || files() == before).await;
 }
 
+pub async fn a_restore_resumes_after_the_last_frame_of_a_dead_worker() {
+    const HEADER: usize = 24;
+    const DISK: usize = 2 * HEADER + (64 << 10);
+    let world = World::new().await;
+    let _agent = world.agent().await;
+    install_worker(
+        &world,
+        "if test -e start; then cat start >&0; rm start; exit 3; fi; cat rest >&0; cat result",
+    );
+    let work = backup_in_store(&world, SIZE);
+    // The first worker dies inside the frame that follows the second disk's data.
+    let stream = fs::read(worker_file(&world, "stream")).unwrap();
+    fs::write(worker_file(&world, "start"), &stream[..2 * DISK + 5]).unwrap();
+    let rest = [&stream[DISK..][..HEADER], &stream[2 * DISK..]].concat();
+    fs::write(worker_file(&world, "rest"), rest).unwrap();
+    succeeds(&world, &begin(&world, "1", work)).await;
+    let worker_request::Work::Restore(resumed) = request(&world) else {
+        panic!("the request is not a restore");
+    };
+    assert_eq!(
+        (resumed.slots, resumed.start_offset),
+        (vec![2, KERNEL_SLOT], 64 << 10)
+    );
+    for (name, byte) in [("first", 1), ("second", 2)] {
+        let mut expected = vec![byte; 64 << 10];
+        expected.resize(SIZE, 0_u8);
+        assert!(fs::read(content(&world, name)).unwrap() == expected);
+    }
+}
+
+pub async fn a_restore_replaces_three_workers_and_none_if_it_allows_damage() {
+    let world = World::new().await;
+    let _agent = world.agent().await;
+    install_worker(&world, "echo >>starts; head -c 100 stream >&0; exit 3");
+    for (allow_damage, workers) in [(false, 4), (true, 1)] {
+        fs::write(worker_file(&world, "starts"), "").unwrap();
+        let mut work = backup_in_store(&world, SIZE);
+        if let backup_job::Work::Read(read) = &mut work {
+            read.allow_damage = allow_damage;
+        }
+        let id = begin(&world, &allow_damage.to_string(), work);
+        fails(&world, &id, Code::BackupInterrupted, "exit status: 3").await;
+        assert_eq!(fs::read(worker_file(&world, "starts")).unwrap().len(), workers);
+        assert_eq!(volume_files(&world, "first"), 0);
+    }
+}
+
 pub async fn a_host_supports_backups_once_its_worker_is_installed() {
     let world = World::new().await;
     // Install a non-executable worker, which shadows any real worker on this machine.
@@ -431,7 +550,7 @@ pub async fn a_host_supports_backups_once_its_worker_is_installed() {
     let _agent = world.agent().await;
     let registered = |expected: bool| {
         move |call: &Call| {
-            matches!(call, Call::Register(spec) if spec.supports_backups == expected).then_some(())
+            matches!(call, Call::Register(spec) if [spec.supports_backups, spec.supports_backup_options] == [expected; 2]).then_some(())
         }
     };
     world.fleet.until("no support", registered(false)).await;

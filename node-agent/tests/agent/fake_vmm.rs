@@ -199,6 +199,12 @@ impl Fake {
                 backup.set_stage(SnapshotStage::Done);
                 backup.quiesced = true;
             }
+            "backup-unfrozen" => {
+                let backup = info.backup.get_or_insert_default();
+                backup.set_stage(SnapshotStage::Done);
+                backup.freeze_failure =
+                    Some(ApiError::new(Code::BackupDegraded, "the guest's reason").into());
+            }
             "backup-failed" => {
                 let backup = info.backup.get_or_insert_default();
                 backup.set_stage(SnapshotStage::Failed);
@@ -350,6 +356,11 @@ impl Vmm for Fake {
 
     async fn destroy(&self, _: Request<DestroyRequest>) -> Result<Response<VmmInfo>, Status> {
         if self.flushes_slowly {
+            let known = self.info.borrow().clone();
+            if known.tracking() == VmmTracking::Active && known.state() != VmmState::Exited {
+                // The VMM "slow-answer" is on an overloaded host.
+                tokio::time::sleep(FLUSH_TIME).await;
+            }
             std::thread::spawn(|| {
                 std::thread::sleep(FLUSH_TIME);
                 std::process::exit(0)
@@ -813,12 +824,15 @@ pub fn live() {
         let serving = streams.clone();
         std::thread::spawn(move || serving.serve(&listener));
     }
+    if config.cmdline == "slow-answer" {
+        info.set_tracking(VmmTracking::Active);
+    }
     let fake = Fake {
         handed,
         streams,
         folder: Mutex::default(),
         deaf: config.cmdline == "deaf",
-        flushes_slowly: config.cmdline == "slow-flush",
+        flushes_slowly: matches!(&*config.cmdline, "slow-flush" | "slow-answer"),
         info: watch::Sender::new(info),
         requests: Arc::default(),
     };

@@ -334,12 +334,20 @@ pub async fn hung_vmm_is_killed_on_stop() {
 }
 
 pub async fn a_vmm_that_flushes_tracked_disks_slowly_is_not_killed() {
+    assert_not_killed("slow-flush").await;
+}
+
+pub async fn a_vmm_with_tracked_disks_that_answers_its_stop_late_is_not_killed() {
+    assert_not_killed("slow-answer").await;
+}
+
+async fn assert_not_killed(cmdline: &str) {
     let world = World::new().await;
     world.fleet.say(|script| script.feature_level = 3);
     let _agent = world.agent().await;
     world.fleet.say(|script| {
         started(script);
-        script.desired.vms[0].spec.as_mut().unwrap().cmdline = "slow-flush".into();
+        script.desired.vms[0].spec.as_mut().unwrap().cmdline = cmdline.into();
     });
     let info = world.until_state("e1-start", VmmState::Running).await;
     world

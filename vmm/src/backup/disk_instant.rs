@@ -13,8 +13,9 @@ use std::ops::Range;
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::{Duration, Instant};
 
-use drover_backup_protocol::stream::{DiskHeader, Extent};
+use drover_backup_protocol::stream::DiskHeader;
 use drover_backup_protocol::tracking::ChangedBlocks;
+use drover_proto::v1::AuditSlice;
 use drover_proto::{ApiError, Code};
 
 use super::scratch::Scratch;
@@ -48,8 +49,10 @@ struct State {
 /// A disk at the instant. Its blocks are taken once, in ascending order.
 pub(crate) struct DiskInstant {
     pub(super) header: DiskHeader,
-    /// The blocks that have changed since the base. Empty with [`Extent::Whole`].
+    /// The blocks that have changed since the base. Empty if that is unknown.
     pub(super) marked: ChangedBlocks,
+    /// The part of the disk whose other blocks are sent too.
+    pub(super) unmarked_part: AuditSlice,
     disk: Arc<Disk>,
     shared: Shared,
     state: Mutex<State>,
@@ -57,7 +60,13 @@ pub(crate) struct DiskInstant {
 
 impl DiskInstant {
     /// It has to observe the disk from the instant on.
-    pub(super) fn new(disk: Arc<Disk>, header: DiskHeader, marked: ChangedBlocks, shared: Shared) -> Self {
+    pub(super) fn new(
+        disk: Arc<Disk>,
+        header: DiskHeader,
+        marked: ChangedBlocks,
+        unmarked_part: AuditSlice,
+        shared: Shared,
+    ) -> Self {
         Self {
             state: Mutex::new(State {
                 sent: 0,
@@ -66,6 +75,7 @@ impl DiskInstant {
             }),
             header,
             marked,
+            unmarked_part,
             disk,
             shared,
         }
@@ -80,7 +90,7 @@ impl DiskInstant {
     }
 
     /// The number of blocks.
-    pub(super) fn blocks(&self) -> u64 {
+    fn blocks(&self) -> u64 {
         self.header.size_bytes.div_ceil(self.block_bytes())
     }
 
@@ -161,7 +171,8 @@ impl DiskInstant {
 
     /// Whether the block's only copy is on the disk, and is still to be sent.
     fn is_needed(&self, state: &State, block: u64) -> bool {
-        let is_in_stream = self.header.extent != Extent::Changes || self.marked.contains(block);
+        let is_in_stream =
+            self.marked.contains(block) || self.unmarked_part.contains(block * self.block_bytes());
         is_in_stream && block >= state.sent && !state.preserved.contains(block)
     }
 

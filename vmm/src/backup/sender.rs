@@ -52,14 +52,9 @@ pub(super) fn send_disk(disk: &DiskInstant, output: &mut impl Write) -> Result<(
         may_be_in_hole: true,
     };
     sender.write(&Frame::Disk(disk.header.clone()))?;
-    let (mut next, mut buffer) = (0, Vec::new());
-    let end = disk.blocks()..disk.blocks();
-    for marked in disk.marked.runs().chain(std::iter::once(end)) {
-        if disk.header.extent != Extent::Changes {
-            sender.send_blocks(next..marked.start, false, &mut buffer)?;
-        }
-        next = marked.end;
-        sender.send_blocks(marked, true, &mut buffer)?;
+    let mut buffer = Vec::new();
+    for (blocks, marked) in disk.marked.runs_with(disk.unmarked_part) {
+        sender.send_blocks(blocks, marked, &mut buffer)?;
     }
     Ok(())
 }
@@ -120,9 +115,9 @@ impl<W: Write> Sender<'_, W> {
         Ok(())
     }
 
-    /// Unmarked zeros need no frame: they occur only where the stream has all blocks.
+    /// Unmarked zeros need no frame where the stream has all blocks.
     fn send_zeros(&mut self, offset: u64, length: u64, marked: bool) -> Result<(), ApiError> {
-        if !marked {
+        if !marked && self.disk.header.extent != Extent::SliceAudit {
             return Ok(());
         }
         self.write(&Frame::Zeros {

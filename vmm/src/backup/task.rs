@@ -120,6 +120,7 @@ impl Task {
             _ if request.base.is_empty() => whole(request.no_base.clone()),
             Err(reason) => whole(reason),
             Ok(marked) if request.audit => (Extent::Audit, marked, "the tracking is audited".to_owned()),
+            Ok(marked) if request.audit_slice.is_some() => (Extent::SliceAudit, marked, String::new()),
             Ok(marked) => (Extent::Changes, marked, String::new()),
         };
         let header = DiskHeader {
@@ -132,6 +133,7 @@ impl Task {
             disk.clone(),
             header,
             marked,
+            extent.unmarked_part(request.audit_slice),
             self.shared.clone(),
         ));
         disk.set_observer(Some(instant.clone()));

@@ -8,7 +8,8 @@ use std::os::unix::net::UnixStream;
 use std::sync::Arc;
 
 use drover_backup_protocol::stream::{Extent, Frame, StreamReader};
-use drover_proto::v1::{BackupConsistency, BeginBackupRequest};
+use drover_proto::backups::AUDIT_STRIPE_BYTES;
+use drover_proto::v1::{AuditSlice, BackupConsistency, BeginBackupRequest};
 use drover_proto::{ApiError, Code};
 use tempfile::NamedTempFile;
 
@@ -146,7 +147,10 @@ fn parse(stream: &[u8]) -> (Extent, Vec<Piece>) {
         panic!("the stream does not begin with a disk");
     };
     assert_eq!(header.slot, SLOT);
-    assert_eq!(header.full_read.is_empty(), header.extent == Extent::Changes);
+    assert_eq!(
+        header.full_read.is_empty(),
+        matches!(header.extent, Extent::Changes | Extent::SliceAudit)
+    );
     let mut pieces = Vec::new();
     loop {
         pieces.push(match reader.next_frame().unwrap() {
@@ -238,6 +242,36 @@ fn an_increment_sends_and_preserves_only_changed_blocks() {
     assert_eq!(places, [(3 * BLOCK, BLOCK, true), (9 * BLOCK, 2 * BLOCK, false)]);
     let unknown_base = rig.begin(request("i3", "other")).finish(|_| {}).unwrap();
     assert_eq!(parse(&unknown_base).0, Extent::Whole);
+}
+
+#[test]
+fn a_slice_audit_adds_the_data_and_zeros_that_its_slice_had_at_the_instant() {
+    const STRIPE: u64 = AUDIT_STRIPE_BYTES;
+    let rig = Rig::new(2 * STRIPE + MIB);
+    for at in [0, STRIPE, 2 * STRIPE] {
+        rig.fill(at, 2 * BLOCK, 1);
+    }
+    rig.begin(request("i1", "")).finish(|_| {}).unwrap();
+    rig.fill(0, SECTOR, 2);
+    let mut expected = rig.content();
+    let backup = rig.begin(BeginBackupRequest {
+        audit_slice: Some(AuditSlice {
+            first: 1,
+            count: 1,
+            parts: 2,
+        }),
+        scratch_bytes: 3 * BLOCK,
+        ..request("i2", "i1")
+    });
+    for at in [0, STRIPE, 2 * STRIPE] {
+        rig.fill(at, 3 * BLOCK, 3);
+    }
+    let (extent, pieces) = parse(&backup.finish(|_| {}).unwrap());
+    assert_eq!(extent, Extent::SliceAudit);
+    assert!(pieces.iter().all(|piece| piece.2 == (piece.0 == 0)));
+    expected[BLOCK as usize..STRIPE as usize].fill(0xee);
+    expected[2 * STRIPE as usize..].fill(0xee);
+    assert!(apply(vec![0xee; expected.len()], &pieces) == expected);
 }
 
 #[test]

@@ -15,7 +15,7 @@ use crate::memory::backing::PAGE;
 pub(super) const EXT4: i64 = 0xef53;
 pub(super) const XFS: i64 = 0x5846_5342;
 pub(super) const BTRFS: i64 = 0x9123_683e;
-pub(super) const ZFS: i64 = 0x2fc1_2fc1;
+pub(crate) const ZFS: i64 = 0x2fc1_2fc1;
 const NFS: i64 = 0x6969;
 
 /// The largest buffer for a request that is not aligned.
@@ -63,6 +63,9 @@ pub(super) fn alignment(file: &File, file_system: Option<i64>, mode: IoMode) -> 
         (IoMode::Threads, _) => return Err("threads (DROVER_DISK_IO)"),
         // A guest may change a buffer during its write, which would leave a block with a wrong checksum.
         (_, Some(BTRFS | ZFS)) => return Err(UNSUPPORTED),
+        (IoMode::Auto, Some(NFS)) if stable_pages::are_needed(file) => {
+            return Err("threads (the NFS mount signs or encrypts its data, or is unknown)");
+        }
         // Its client needs no alignment, whatever it recommends.
         (_, Some(NFS)) => return Ok(SECTOR),
         (IoMode::Auto, None | Some(EXT4 | XFS)) if stable_pages::are_needed(file) => {

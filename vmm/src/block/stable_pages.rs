@@ -1,4 +1,4 @@
-//! Finds the block devices on which a buffer must not change during its write.
+//! Finds the block devices and NFS mounts on which a buffer must not change during its write.
 //!
 //! With direct I/O the buffer is the guest's memory. A device that reads it twice, for a mirror or a checksum, would let a guest
 //! store different copies, or cause errors that remove a healthy drive from its array.
@@ -22,7 +22,10 @@ pub(crate) fn survey() {
     SURVEY.get_or_init(|| {
         let devices = fs::read_dir(DEVICES).into_iter().flatten().flatten();
         let accepting = devices.filter(|device| accepts_changes(&device.path()));
-        accepting.map(|device| device.file_name()).collect()
+        accepting
+            .map(|device| device.file_name())
+            .chain(accepting_nfs(&mount_table()))
+            .collect()
     });
 }
 
@@ -39,8 +42,30 @@ pub(super) fn are_needed(file: &File) -> bool {
     let number = OsString::from(format!("{}:{}", major(device), minor(device)));
     match SURVEY.get().filter(|_| crate::sandbox::entered()) {
         Some(accepting) => !accepting.contains(&number),
-        None => !accepts_changes(&Path::new(DEVICES).join(number)),
+        None => {
+            !accepts_changes(&Path::new(DEVICES).join(&number))
+                && !accepting_nfs(&mount_table()).contains(&number)
+        }
     }
+}
+
+fn mount_table() -> String {
+    String::from_utf8_lossy(&fs::read("/proc/self/mountinfo").unwrap_or_default()).into_owned()
+}
+
+/// The device numbers of the NFS mounts without Kerberos checksums. proc_pid_mountinfo(5) describes the table.
+fn accepting_nfs(mount_table: &str) -> Vec<OsString> {
+    let number = |line: &str| {
+        let (mount, file_system) = line.split_once(" - ")?;
+        let mut fields = file_system.split(' ');
+        let (kind, options) = (fields.next()?, fields.nth(1)?);
+        let has_checksums = options
+            .split(',')
+            .any(|option| matches!(option, "sec=krb5i" | "sec=krb5p"));
+        let number = mount.split(' ').nth(2)?;
+        (matches!(kind, "nfs" | "nfs4") && !has_checksums).then(|| OsString::from(number))
+    };
+    mount_table.lines().filter_map(number).collect()
 }
 
 /// `device` is a folder of sysfs. DRBD, integrity profiles and iSCSI's digests set `stable_writes`, but mirrors do not.
@@ -91,5 +116,16 @@ mod tests {
             assert_eq!(accepts_changes(&volume), expected, "{name}: {value}");
             assert!(!accepts_changes(&sysfs.path().join("unknown")));
         }
+    }
+
+    #[test]
+    fn only_nfs_mounts_without_kerberos_checksums_accept_changes() {
+        let table = "30 1 0:50 / /a\\040-\\040b rw shared:5 - nfs4 nas:/a rw,vers=4.2,sec=sys\n\
+                     31 1 0:51 / /b rw - nfs nas:/b rw,sec=krb5,hard\n\
+                     32 1 0:52 / /c rw - nfs4 nas:/c rw,sec=krb5i,hard\n\
+                     33 1 0:53 / /d rw - nfs4 nas:/d rw,sec=krb5p\n\
+                     34 1 9:0 / /e rw - ext4 /dev/md0 rw\n\
+                     35 1 0:54 / /f rw - nfs4";
+        assert_eq!(accepting_nfs(table), ["0:50", "0:51"]);
     }
 }

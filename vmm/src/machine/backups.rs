@@ -137,6 +137,7 @@ impl Machine {
         core.backups.report = Some(VmmBackup {
             instant: task.request.instant.clone(),
             stage: SnapshotStage::Running.into(),
+            audits_slice: task.request.audit_slice.is_some(),
             ..VmmBackup::default()
         });
         core.backups.active = Some(Active {
@@ -232,6 +233,8 @@ impl Machine {
         let mut core = self.core();
         let (active, report) = core.backups.current(task)?;
         report.quiesced = active.freeze.as_ref().map_or(Ok(false), GuestFreeze::check)?;
+        let unfrozen = active.freeze.as_ref().filter(|_| !report.quiesced);
+        report.freeze_failure = unfrozen.and_then(GuestFreeze::failure);
         let instants = task.capture();
         active.observed = task.disks.iter().map(|(_, disk)| disk.clone()).collect();
         (active.freeze, active.is_paused) = (None, false);

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use drover_proto::v1::FreezePolicy;
+use drover_proto::v1::{FreezePolicy, Reason};
 use drover_proto::{ApiError, Code};
 use tracing::info;
 
@@ -50,6 +50,8 @@ pub(super) struct GuestFreeze {
     /// The port whose agent was asked, or the reason why none was.
     port: Result<Arc<Multiport>, &'static str>,
     policy: FreezePolicy,
+    /// The policy asks for a freeze, and the guest has or had an agent.
+    is_expected: bool,
     /// "snapshot" or "backup".
     purpose: &'static str,
 }
@@ -93,9 +95,11 @@ impl GuestFreeze {
             }
             (_, Some(port)) => port.with_agent(GuestAgent::begin_freeze).map(|()| port),
         };
+        let has_agent = |port: Arc<Multiport>| port.with_agent(|agent| agent.was_connected());
         Self {
             port,
             policy,
+            is_expected: policy != FreezePolicy::Never && machine.agent_port().is_some_and(has_agent),
             purpose,
         }
     }
@@ -114,6 +118,16 @@ impl GuestFreeze {
         match &self.port {
             Ok(port) => port.with_agent(|agent| agent.freeze_progress()),
             Err(reason) => FreezeProgress::Failed((*reason).to_owned()),
+        }
+    }
+
+    /// Why the file systems are not frozen, if they were expected to be.
+    pub(super) fn failure(&self) -> Option<Reason> {
+        match self.progress() {
+            FreezeProgress::Failed(reason) if self.is_expected => {
+                Some(ApiError::new(Code::BackupDegraded, reason).into())
+            }
+            _ => None,
         }
     }
 

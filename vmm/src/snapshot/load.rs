@@ -16,12 +16,14 @@ use drover_proto::{ApiError, Code};
 use drover_vmm_config::DEVICE_MODEL;
 use nix::errno::Errno;
 use nix::unistd::{Whence, lseek};
+use rustix::fs::fstatfs;
 use tracing::info;
 
 use super::format::{
     self, BLOCK, BLOCK_BYTES, Digest, FileEntry, MANIFEST, MANIFEST_BYTES_MAX, MEMORY, Manifest, STATE,
     damaged, digest, fold,
 };
+use crate::block::direct_io::ZFS;
 use crate::block::disk::Disk;
 use crate::block::{READ_BYTES, SECTOR};
 use crate::config::Config;
@@ -50,6 +52,8 @@ impl Content for File {
     fn hole_length(&self, at: u64) -> u64 {
         let Ok(from) = i64::try_from(at) else { return 0 };
         match lseek(self, from, Whence::SeekData) {
+            // A false hole (CVE-2023-49298) would make an intact snapshot look damaged.
+            found if found != Ok(from) && fstatfs(self).is_ok_and(|stat| stat.f_type == ZFS) => 0,
             Ok(data) => u64::try_from(data - from).unwrap_or(0),
             Err(Errno::ENXIO) => u64::MAX - at,
             Err(_) => 0,

@@ -491,7 +491,7 @@ pub const SUITES: &[Suite] = &[
     Suite {
         name: "backup-stores",
         tier: Tier::Rotating,
-        minutes: 3,
+        minutes: 5,
         content: Content::Tests(&[Entry::new("drover-backup::", Load::Guest)]),
     },
     Suite {

@@ -128,7 +128,9 @@ fn restore(
     image: &Image,
 ) -> Result<f64> {
     files::prepare(store)?;
-    checked(bench, image, |file| worker.restore(store, backup, file))
+    checked(bench, image, |file| {
+        worker.restore(&store.to_string_lossy(), backup, file)
+    })
 }
 
 /// Lets `restore` create a file, which must equal `image`. Returns the seconds that it took to restore and sync the file.

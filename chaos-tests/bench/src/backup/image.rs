@@ -6,11 +6,13 @@
 
 use std::collections::BTreeMap;
 use std::fs::File;
+use std::io::Write;
 use std::os::unix::fs::FileExt;
 use std::path::Path;
 use std::sync::LazyLock;
 
 use anyhow::{Context, Result, ensure};
+use drover_backup_protocol::stream::{DiskHeader, Extent, Frame};
 use drover_probe::PAGE_SIZE;
 use drover_probe::page::Page;
 use drover_probe::pattern::Random;
@@ -75,6 +77,31 @@ impl Image {
             interrupt::check()?;
         }
         Ok(image)
+    }
+
+    /// A disk that is full of data, and has no file. Its size is a multiple of 64 KiB.
+    pub fn filled(bytes: u64) -> Self {
+        Self {
+            bytes,
+            filled_bytes: bytes,
+            written: BTreeMap::new(),
+        }
+    }
+
+    /// Writes the whole disk to a disk stream.
+    pub fn send(&self, slot: u32, stream: &mut impl Write) -> Result<()> {
+        let header = DiskHeader {
+            slot,
+            size_bytes: self.bytes,
+            extent: Extent::Whole,
+            full_read: String::new(),
+        };
+        Frame::Disk(header).write_to(stream)?;
+        for offset in (0..self.bytes).step_by(PIECE_BYTES as usize) {
+            let (data, marked) = (&self.piece(offset), false);
+            Frame::Data { offset, data, marked }.write_to(stream)?;
+        }
+        Ok(())
     }
 
     fn apply(&mut self, command: Scatter) {

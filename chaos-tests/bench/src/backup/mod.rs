@@ -7,6 +7,8 @@
 //! | --- | --- |
 //! | `disks.rs` | the parts that back up and restore a disk |
 //! | `tracking.rs` | the parts that compare a guest with tracking and without |
+//! | `remote.rs` | the parts with a store that is far, away or slow |
+//! | `server.rs` | their store and its link |
 //! | `worker.rs` | backups and restores by Drover |
 //! | `peers.rs` | those by restic and QEMU |
 //! | `image.rs` | a disk's content, the guest's writes to it, and the check of a restored copy |
@@ -19,7 +21,9 @@ mod files;
 mod image;
 mod peers;
 mod process;
+mod remote;
 mod results;
+mod server;
 mod tracking;
 mod worker;
 
@@ -29,7 +33,9 @@ use self::files::Janitor;
 use self::results::Results;
 use crate::beside::{self, Bench, check_kvm};
 
-const PARTS: [&str; 7] = [
+/// The parts that need only `drover-backup`.
+const WORKER_PARTS: [&str; 3] = ["listing", "outage", "slow-link"];
+const VM_PARTS: [&str; 7] = [
     "full",
     "increment",
     "restore",
@@ -46,6 +52,7 @@ const SPARSE_BYTES: u64 = 1 << 40;
 #[derive(clap::Args)]
 #[group(id = "backup")]
 #[command(mut_arg("runs", |runs| runs.default_value("1")))]
+#[command(mut_arg("probe", |probe| probe.required(false).default_value("probe")))]
 pub struct Arguments {
     #[command(flatten)]
     common: beside::Arguments,
@@ -58,6 +65,12 @@ pub struct Arguments {
     /// Guests with tracking and without, for the parts iops and blackout
     #[arg(long, value_name = "N", default_value_t = 5, value_parser = clap::value_parser!(u32).range(1..=1000))]
     pairs: u32,
+    /// VMs in the store of the part listing
+    #[arg(long, value_name = "N", default_value_t = 500, value_parser = clap::value_parser!(u32).range(1..=5000))]
+    vms: u32,
+    /// How long the store of the part outage is away
+    #[arg(long, value_name = "N", default_value_t = 300, value_parser = clap::value_parser!(u64).range(1..=1200))]
+    seconds: u64,
 }
 
 impl Arguments {
@@ -78,9 +91,17 @@ impl Arguments {
 
 /// Measures the parts that were asked for. A missed target is a result, not an error.
 pub fn bench(arguments: &Arguments) -> Result<()> {
-    check_kvm().context("no benchmark on this machine")?;
-    let bench = Bench::without_qemu(&arguments.common)?;
-    bench.chosen(&PARTS, |part| *part)?;
+    beside::chosen(
+        &arguments.common.only,
+        &[&VM_PARTS[..], &WORKER_PARTS].concat(),
+        |part| *part,
+    )?;
+    let bench = if VM_PARTS.iter().any(|part| arguments.wants(part)) {
+        check_kvm().context("no benchmark on this machine")?;
+        Bench::without_qemu(&arguments.common)?
+    } else {
+        Bench::without_vm(&arguments.common)?
+    };
     let in_memory = tempfile::tempdir_in("/dev/shm").context("making a folder in /dev/shm")?;
     let _janitor = Janitor::start(&[bench.folder.path(), in_memory.path()])?;
     let mut results = Results::new(&bench, arguments);
@@ -94,6 +115,10 @@ pub fn bench(arguments: &Arguments) -> Result<()> {
         if arguments.wants("sparse") {
             disks::sparse(&bench, arguments, &mut results)?;
         }
+        if arguments.wants("listing") {
+            remote::listing(&bench, arguments, &mut results)?;
+        }
+        remote::bad_links(&bench, arguments, &mut results)?;
     }
     let disk = in_memory.path().join(image::FILE);
     if arguments.wants("iops") {

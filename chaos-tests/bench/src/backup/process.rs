@@ -1,6 +1,6 @@
 //! Runs a program to its end, and measures its time and its peak memory.
 
-use std::fs::{self, File};
+use std::fs;
 use std::process::{Command, Stdio};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread;
@@ -39,8 +39,8 @@ pub fn run_with<T>(
     drive: impl FnOnce() -> Result<T>,
 ) -> Result<(T, Usage)> {
     let program = command.get_program().to_string_lossy().into_owned();
-    let log = bench.folder.path().join("errors");
-    command.stderr(File::create(&log).context("making a log")?);
+    let log = tempfile::NamedTempFile::new_in(bench.folder.path()).context("making a log")?;
+    command.stderr(log.reopen().context("opening a log")?);
     let (begun, has_failed) = (Instant::now(), AtomicBool::new(false));
     let process = Daemon::start(&bench.spawner, command)?;
     let (driven, watched) = thread::scope(|scope| {

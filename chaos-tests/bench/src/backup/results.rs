@@ -36,6 +36,14 @@ pub const SPARSE_MEMORY: Row = row("sparse-memory", "MiB", "limit", AlwaysAtMost
 pub const IOPS: Row = row("iops", "requests/s", "tracking off", AtLeast(0.98));
 /// The blackout of a migration.
 pub const BLACKOUT: Row = row("blackout", "ms", "tracking off", AtMost(1.1));
+/// The time until the newest backups of all VMs are listed.
+pub const LISTING_TIME: Row = row("listing-time", "s", "limit", AtMost(1.0));
+/// The time from the beginning of that listing to the first data of a restore.
+pub const RESTORE_START: Row = row("restore-start", "s", "limit", AtMost(1.0));
+/// The bytes that a restore reads if its store is away in between.
+pub const OUTAGE_BYTES: Row = row("outage-bytes", "MiB", "undisturbed", AtMost(1.1));
+/// The backups that complete over one slow link.
+pub const SLOW_BACKUPS: Row = row("slow-link-backups", "backups", "begun", AtLeast(1.0));
 
 /// What one backup of either side has cost.
 #[derive(Clone, Copy)]
@@ -144,7 +152,7 @@ impl<'a> Results<'a> {
         let mut report = Report::new("backup");
         let load = json!({
             "size_mib": arguments.size_mib, "writes": arguments.writes(), "increments": arguments.increments,
-            "sparse_writes": arguments.sparse_writes(),
+            "sparse_writes": arguments.sparse_writes(), "vms": arguments.vms, "outage_s": arguments.seconds,
         });
         let versions = json!({"restic": peers::restic_version(), "qemu": peers::qemu_version()});
         report.details.extend([("load", load), ("peers", versions)]);

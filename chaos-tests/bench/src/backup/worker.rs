@@ -1,4 +1,4 @@
-//! Backups and restores by `drover-backup`, with a folder store. The calls are those of an agent.
+//! Backups and restores by `drover-backup`. The calls are those of an agent.
 
 use std::fs::{self, File};
 use std::io::{self, IoSlice, PipeReader, Read};
@@ -24,6 +24,7 @@ use drover_proto::v1::{
 use nix::sys::socket::{ControlMessage, MsgFlags, sendmsg};
 use serde_json::Value;
 
+use super::image::Image;
 use super::results::Cost;
 use super::{files, process};
 use crate::beside::mover::{NAME, WAIT_MS};
@@ -33,7 +34,8 @@ use crate::interrupt;
 
 /// The slot of the VM's only disk.
 const SLOT: u32 = 1;
-const UUID: &str = "0a1b2c3d-0000-8000-8000-000000000001";
+/// How long a restore waits for its store.
+const RESTORE_WAIT_MS: u64 = 24 * 3_600_000;
 /// The limit of the VMM's scratch file.
 const SCRATCH_BYTES: u64 = 1 << 30;
 
@@ -73,11 +75,33 @@ impl<'a> Worker<'a> {
     /// Creates the folder `store`, with a key check.
     pub fn create_store(&mut self, store: &Path) -> Result<()> {
         fs::create_dir(store).with_context(|| format!("making {}", store.display()))?;
-        let work = Work::OpenStore(WorkerOpenStore {
-            key_check: Some(access("key-check".to_owned())),
-            create: true,
-        });
-        self.run(store, work, |_, _| Ok(())).map(drop)
+        self.open_store(&store.to_string_lossy(), true).map(drop)
+    }
+
+    /// Opens or creates the key check, and returns the UUIDs of the store's VMs.
+    pub fn open_store(&mut self, url: &str, create: bool) -> Result<Vec<String>> {
+        let key_check = Some(access("key-check".to_owned()));
+        Ok(self
+            .ask(url, Work::OpenStore(WorkerOpenStore { key_check, create }))?
+            .uuids)
+    }
+
+    /// Runs work that has no disk stream.
+    pub fn ask(&mut self, url: &str, work: Work) -> Result<WorkerResult> {
+        Ok(self.run(url, work, |_, _| Ok(()))?.0)
+    }
+
+    /// Takes a full backup of a stopped VM with this disk.
+    pub fn back_up_image(&mut self, url: &str, uuid: &str, image: &Image) -> Result<VmBackup> {
+        let (result, _) = self.run(url, backup_work(uuid)?, |stream, events| {
+            await_ready(events)?;
+            image.send(SLOT, stream)?;
+            Ok(Frame::End(BackupConsistency::Stopped).write_to(stream)?)
+        })?;
+        result
+            .job
+            .and_then(|job| job.backup)
+            .context("the worker's result has no backup")
     }
 
     /// Takes a backup, and fails if the VMM has not sent only the changed blocks.
@@ -95,32 +119,11 @@ impl<'a> Worker<'a> {
 
     /// Takes a backup, which is a full one if the store has none.
     pub fn full(&mut self, vm: &mut Ours, store: &Path) -> Result<Taken> {
-        let spec = VmSpec {
-            name: NAME.to_owned(),
-            uuid: UUID.to_owned(),
-            ..VmSpec::default()
-        };
-        let work = Work::Backup(WorkerBackup {
-            repository: Some(access(format!("vms/{UUID}"))),
-            vm: Some(BackedUpVm {
-                spec: Some(spec),
-                ..BackedUpVm::default()
-            }),
-            disks: vec![BackupDisk {
-                slot: SLOT,
-                name: "root".to_owned(),
-                ..BackupDisk::default()
-            }],
-            time_ms: u64::try_from(SystemTime::now().duration_since(UNIX_EPOCH)?.as_millis())?,
-            ..WorkerBackup::default()
-        });
+        let (url, work) = (store.to_string_lossy(), backup_work(&uuid(1))?);
         let before = files::bytes(store)?;
         let scratch = tempfile::tempfile_in(self.bench.folder.path()).context("making a scratch file")?;
-        let (result, seconds) = self.run(store, work, |stream, events| {
-            let ready = match next_event(events)? {
-                Event::Ready(ready) => ready,
-                other => bail!("{PROGRAM} does not take a disk stream: {other:?}"),
-            };
+        let (result, seconds) = self.run(&url, work, |stream, events| {
+            let ready = await_ready(events)?;
             pass_descriptors(vm, &ready.instant, stream, &scratch)?;
             send_disk(vm, ready)?;
             Ok(Frame::End(BackupConsistency::CrashConsistent).write_to(stream)?)
@@ -134,33 +137,20 @@ impl<'a> Worker<'a> {
     }
 
     /// Restores `backup` into the new file `path`, without syncing it. Returns the seconds.
-    pub fn restore(&mut self, store: &Path, backup: &VmBackup, path: &Path) -> Result<f64> {
-        let work = Work::Restore(WorkerRestore {
-            repository: Some(access(format!("vms/{UUID}"))),
-            backup: backup.id.clone(),
-            generation: backup.generation,
-            slots: vec![SLOT],
-        });
-        let (_, seconds) = self.run(store, work, |stream, _| receive_disk(stream, path))?;
+    pub fn restore(&mut self, url: &str, backup: &VmBackup, path: &Path) -> Result<f64> {
+        let (_, seconds) = self.run(url, restore_work(backup), |stream, _| receive_disk(stream, path))?;
         Ok(seconds)
     }
 
     /// Runs one worker, with whose socket and events `transfer` is called. Returns its result and its lifetime in seconds.
-    fn run(
+    pub fn run(
         &mut self,
-        store: &Path,
+        url: &str,
         work: Work,
         transfer: impl FnOnce(&mut UnixStream, &mut PipeReader) -> Result<()>,
     ) -> Result<(WorkerResult, f64)> {
         let request = WorkerRequest {
-            store: Some(StoreAccess {
-                store: Some(BackupStore {
-                    name: NAME.to_owned(),
-                    url: store.display().to_string(),
-                    ..BackupStore::default()
-                }),
-                ..StoreAccess::default()
-            }),
+            store: Some(store_access(url)),
             work: Some(work),
             scratch_folder: self.bench.folder.path().display().to_string(),
         };
@@ -183,6 +173,69 @@ impl<'a> Worker<'a> {
         })?;
         self.peak_mib = self.peak_mib.max(usage.peak_mib);
         Ok((result, usage.seconds))
+    }
+}
+
+/// The UUID of the VM with this number.
+pub fn uuid(number: u32) -> String {
+    format!("0a1b2c3d-0000-8000-8000-{number:012}")
+}
+
+/// A store without credentials.
+pub fn store_access(url: &str) -> StoreAccess {
+    StoreAccess {
+        store: Some(BackupStore {
+            name: NAME.to_owned(),
+            url: url.to_owned(),
+            ..BackupStore::default()
+        }),
+        ..StoreAccess::default()
+    }
+}
+
+/// The repositories of a VM.
+pub fn repository(uuid: &str) -> RepositoryAccess {
+    access(format!("vms/{uuid}"))
+}
+
+/// The restore of a backup's disk.
+pub fn restore_work(backup: &VmBackup) -> Work {
+    Work::Restore(WorkerRestore {
+        repository: Some(repository(&backup.uuid)),
+        backup: backup.id.clone(),
+        generation: backup.generation,
+        slots: vec![SLOT],
+        wait_ms: RESTORE_WAIT_MS,
+        ..WorkerRestore::default()
+    })
+}
+
+fn backup_work(uuid: &str) -> Result<Work> {
+    let spec = VmSpec {
+        name: NAME.to_owned(),
+        uuid: uuid.to_owned(),
+        ..VmSpec::default()
+    };
+    Ok(Work::Backup(WorkerBackup {
+        repository: Some(repository(uuid)),
+        vm: Some(BackedUpVm {
+            spec: Some(spec),
+            ..BackedUpVm::default()
+        }),
+        disks: vec![BackupDisk {
+            slot: SLOT,
+            name: "root".to_owned(),
+            ..BackupDisk::default()
+        }],
+        time_ms: u64::try_from(SystemTime::now().duration_since(UNIX_EPOCH)?.as_millis())?,
+        ..WorkerBackup::default()
+    }))
+}
+
+fn await_ready(events: &mut PipeReader) -> Result<WorkerReady> {
+    match next_event(events)? {
+        Event::Ready(ready) => Ok(ready),
+        other => bail!("{PROGRAM} does not take a disk stream: {other:?}"),
     }
 }
 

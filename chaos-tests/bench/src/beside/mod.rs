@@ -122,6 +122,11 @@ impl<'a> Bench<'a> {
                 "no benchmark on this machine: {what} is not built: cargo xtask bench makes it"
             );
         }
+        Self::without_vm(arguments)
+    }
+
+    /// Like [`Self::without_qemu`], for a benchmark that starts no VM at all.
+    pub fn without_vm(arguments: &'a Arguments) -> Result<Self> {
         ensure!(
             nix::unistd::geteuid().is_root(),
             "no benchmark on this machine: needs root"

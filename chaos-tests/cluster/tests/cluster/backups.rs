@@ -1,10 +1,13 @@
 //! Backups of VMs in a folder store, made with `ctl backup` and read back with plain restic.
 
 mod ceph_pool;
+mod health;
 mod identity;
 mod increments;
 mod kills;
+mod options;
 mod policies;
+mod random_damage;
 mod restores;
 mod runbook;
 
@@ -19,9 +22,10 @@ use drover_probe::journal::{Journal, TORN};
 use drover_probe::page::{Page, mix};
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
+use serde_json::Value;
 
 use super::lab::repository;
-use super::storage_cluster::{JOURNAL_BYTES, Layout, MIB, SHARED, StorageCluster, local_pool};
+use super::storage_cluster::{JOURNAL_BYTES, Layout, MIB, SHARED, StorageCluster, files_in, local_pool};
 use super::*;
 
 /// The name of the store, and of its folder in [`Cluster::scratch`].
@@ -44,6 +48,9 @@ struct Backup {
     consistency: String,
     bytes_read: u64,
     disks: Vec<Disk>,
+    excluded: Vec<String>,
+    protected: bool,
+    damage: Option<Value>,
 }
 
 #[derive(Debug, Deserialize)]
@@ -92,7 +99,21 @@ fn with_store(layout: Layout) -> Option<StorageCluster> {
     if !require(&[Capability::Restic, Capability::Python]) {
         return None;
     }
-    let cluster = StorageCluster::or_skip(layout, 0)?;
+    Some(add_vm_and_store(StorageCluster::or_skip(layout, 0)?, layout))
+}
+
+/// The same for a test that starts no VM. It needs no KVM.
+fn with_store_without_guests(layout: Layout) -> Option<StorageCluster> {
+    if !require(&[Capability::Restic, Capability::Python]) {
+        return None;
+    }
+    Some(add_vm_and_store(
+        StorageCluster::without_guests_or_skip(layout)?,
+        layout,
+    ))
+}
+
+fn add_vm_and_store(cluster: StorageCluster, layout: Layout) -> StorageCluster {
     let pool = match layout {
         Layout::Local => local_pool(0),
         Layout::Shared | Layout::Mixed => SHARED.to_owned(),
@@ -104,15 +125,21 @@ fn with_store(layout: Layout) -> Option<StorageCluster> {
     write_noise(&cluster, DATA, 16, 3);
     cluster.create_vm(VM, &[ROOT, DATA]);
     open_store(&cluster, "--new-key");
-    Some(cluster)
+    cluster
 }
 
 /// Adds the store. `key_option` is `--new-key` or `--key`.
 fn open_store(cluster: &StorageCluster, key_option: &str) {
     fs::create_dir_all(cluster.scratch().join(STORE)).expect("the folder can be created");
-    // A new cluster refuses the store until it has raised its feature level.
-    let add = add_store(cluster, &format!("{key_option} {KEY_FILE}"));
-    await_some("the store to be added", || cluster.try_run(&add));
+    await_some("the hosts to register at the newest feature level", || {
+        let hosts = cluster.client.hosts().map_err(|fault| fault.to_string())?;
+        let is_ready = hosts
+            .iter()
+            .flat_map(|host| &host.spec)
+            .all(|spec| spec.supports_backup_options);
+        is_ready.then_some(()).ok_or_else(|| format!("{hosts:?}"))
+    });
+    cluster.run(&add_store(cluster, &format!("{key_option} {KEY_FILE}")));
 }
 
 /// The arguments of `ctl` that add the store with this option for its key.
@@ -149,6 +176,12 @@ fn shell(cluster: &Cluster, script: &str) -> Vec<u8> {
     )
 }
 
+#[track_caller]
+fn assert_refused(cluster: &StorageCluster, line: &str, code: &str) {
+    let printed = cluster.try_run(line).expect_err("the command must fail");
+    assert!(printed.contains(&format!("[{code}]")), "ctl {line}: {printed}");
+}
+
 /// The answer of `ctl backup LINE --json`.
 fn read<T: DeserializeOwned>(cluster: &Cluster, line: &str) -> T {
     let printed = output_of(cluster.ctl().arg("backup").args(line.split(' ')).arg("--json"));
@@ -160,6 +193,10 @@ fn list(cluster: &Cluster) -> Vec<Backup> {
     read(cluster, &format!("list {VM}"))
 }
 
+fn ids(cluster: &Cluster) -> Vec<String> {
+    list(cluster).into_iter().map(|backup| backup.id).collect()
+}
+
 fn newest(cluster: &Cluster) -> Backup {
     list(cluster).into_iter().next().expect("the VM has a backup")
 }
@@ -167,6 +204,49 @@ fn newest(cluster: &Cluster) -> Backup {
 fn back_up(cluster: &StorageCluster) -> Backup {
     cluster.run(&format!("backup create {VM}"));
     newest(cluster)
+}
+
+/// Changes the sixth MiB of [`DATA`], and takes a backup. Also returns the pack that has just this MiB.
+fn back_up_new_pack(cluster: &StorageCluster) -> (Backup, PathBuf) {
+    let packs = cluster.scratch().join(newest(cluster).repository()).join("data");
+    let old_packs = files_in(&packs);
+    write_noise(cluster, DATA, 5, 4);
+    let backup = back_up(cluster);
+    let new_packs = files_in(&packs)
+        .into_iter()
+        .filter(|pack| !old_packs.contains(pack));
+    let largest = new_packs.max_by_key(|pack| fs::metadata(pack).expect("the pack exists").len());
+    (backup, largest.expect("a new pack"))
+}
+
+/// Waits until the status of [`VM`] has problems of exactly these kinds.
+fn await_problems(cluster: &Cluster, expected: &[&str]) {
+    await_some(&format!("the problems {expected:?}"), || {
+        let status: Value = read(cluster, &format!("status {VM}"));
+        let problems = status[0]["problems"].as_array().expect("a list");
+        let mut kinds: Vec<_> = problems
+            .iter()
+            .filter_map(|problem| problem["kind"].as_str())
+            .collect();
+        kinds.dedup();
+        (kinds == expected)
+            .then_some(())
+            .ok_or_else(|| status.to_string())
+    });
+}
+
+/// Waits for an event of this kind that contains `words`.
+fn await_backup_event(cluster: &Cluster, kind: &str, words: &str) {
+    await_some(&format!("the event {kind} with {words:?}"), || {
+        let events = cluster
+            .client
+            .events_after(0)
+            .map_err(|fault| fault.to_string())?;
+        let is_found = events
+            .iter()
+            .any(|event| event.kind == kind && event.message.contains(words));
+        is_found.then_some(()).ok_or_else(|| format!("{events:?}"))
+    });
 }
 
 /// A backup that reads all blocks, and checks the tracking.
@@ -182,7 +262,7 @@ fn audit(cluster: &StorageCluster) -> Backup {
 pub(super) fn password_file(cluster: &Cluster, id: &str) -> PathBuf {
     let file = cluster.scratch().join(format!("password-{id}"));
     if !file.exists() {
-        let guide = fs::read_to_string(repository().join("docs/guides/backups.md")).expect("the page");
+        let guide = fs::read_to_string(repository().join("docs/guides/backup-restic.md")).expect("the page");
         let command = guide.lines().find(|line| line.contains("import hmac"));
         shell(
             cluster,

@@ -67,8 +67,19 @@ impl StorageCluster {
     /// Three hosts that are up, and `spares` machines that [`Self::join`] can add.
     pub(super) fn or_skip(layout: Layout, spares: usize) -> Option<Self> {
         let machines = HOSTS + spares;
+        let cluster = Cluster::without_hosts_or_skip(&Settings::default(), machines)?;
+        Some(Self::with_hosts(cluster, layout, machines))
+    }
+
+    /// Three hosts for a test that starts no VM. It needs no KVM.
+    pub(super) fn without_guests_or_skip(layout: Layout) -> Option<Self> {
+        let cluster = Cluster::without_guests_and_hosts_or_skip(&Settings::default())?;
+        Some(Self::with_hosts(cluster, layout, HOSTS))
+    }
+
+    fn with_hosts(cluster: Cluster, layout: Layout, machines: usize) -> Self {
         let mut cluster = Self {
-            cluster: Cluster::without_hosts_or_skip(&Settings::default(), machines)?,
+            cluster,
             layout,
             machines,
         };
@@ -84,7 +95,7 @@ impl StorageCluster {
             fs::write(firmware.join(name), "firmware").expect("the folder is writable");
         }
         cluster.join(0..HOSTS);
-        Some(cluster)
+        cluster
     }
 
     /// Adds hosts, and waits until they offer their pools and the images.

@@ -9,9 +9,11 @@ use std::time::Duration;
 use drover_node_agent::storage::volumes::{self, identity};
 use drover_node_agent::storage::{Observer, Storage};
 use drover_node_agent::vmm::handle::VmmHandle;
+use drover_proto::backups::{id_number, id_text};
 use drover_proto::v1::backup_job::Work;
 use drover_proto::v1::{
-    BackupDisk, BackupJob, BackupJobResult, MaintainBackups, SnapshotProgress, TakeBackup, VmBackup, Volume,
+    BackupDisk, BackupHealth, BackupJob, BackupJobResult, MaintainBackups, SnapshotProgress, TakeBackup,
+    VmBackup, Volume,
 };
 use drover_proto::{ApiError, Code};
 use tokio::time::sleep;
@@ -115,17 +117,19 @@ async fn take(
             ));
         }
         store::with(&key, |repository| {
-            repository.backups.insert(0, describe(job, order))
+            let saved = describe(job, order, repository.backups.first());
+            repository.backups.insert(0, saved);
         });
         store::request(100).await?;
     }
     Ok(BackupJobResult {
         backup: own().map(|saved| saved.backup),
+        previous_backup: own().map(|saved| saved.previous),
         ..BackupJobResult::default()
     })
 }
 
-fn describe(job: &BackupJob, order: &TakeBackup) -> Saved {
+fn describe(job: &BackupJob, order: &TakeBackup, previous: Option<&Saved>) -> Saved {
     static BACKUPS: AtomicU32 = AtomicU32::new(1);
     let (vm, (store, uuid)) = (order.vm.clone().unwrap_or_default(), key_of(job));
     let spec = vm.spec.clone().unwrap_or_default();
@@ -135,6 +139,7 @@ fn describe(job: &BackupJob, order: &TakeBackup) -> Saved {
         .zip(&order.volumes)
         .map(|(disk, volume)| BackupDisk {
             slot: disk.slot,
+            name: disk.volume.clone(),
             size_bytes: volume.size_bytes,
             ..BackupDisk::default()
         });
@@ -147,12 +152,15 @@ fn describe(job: &BackupJob, order: &TakeBackup) -> Saved {
         time_ms: order.time_ms,
         policy: order.policy.clone(),
         generation: 1,
+        excluded: vm.excluded.iter().map(|disk| disk.volume.clone()).collect(),
         ..VmBackup::default()
     };
     Saved {
         job: job.id.clone(),
         backup,
         vm,
+        previous: previous.map(|saved| saved.backup.id.clone()).unwrap_or_default(),
+        is_protected: false,
     }
 }
 
@@ -191,13 +199,65 @@ async fn read(storage: &dyn Storage, job: &BackupJob, backup: &str) -> Outcome {
     Ok(BackupJobResult::default())
 }
 
-/// Of the rules of retention, only `last` applies. A verification takes no lock.
+/// Writes and removes the protection marks.
+fn mark(backups: &mut [Saved], order: &MaintainBackups) {
+    for saved in backups {
+        let id = &saved.backup.id;
+        let mut recorded = order.health.iter().flat_map(|health| &health.protected);
+        saved.is_protected |= order.protect.contains(id) || recorded.any(|number| id_text(*number) == *id);
+        saved.is_protected &= !order.unprotect.contains(id);
+    }
+}
+
+/// Compares the backups that are `left` with those that the cluster knows. No backup is ever damaged.
+fn survey(
+    before: &BackupHealth,
+    order: &MaintainBackups,
+    left: &[Saved],
+    deleted: &[String],
+) -> BackupHealth {
+    let number = |saved: &Saved| id_number(&saved.backup.id);
+    let known: Vec<u32> = left.iter().filter_map(number).collect();
+    let mut missing = before.known.clone();
+    if !order.delete_damaged {
+        missing.extend(&before.missing);
+    }
+    missing.retain(|id| !known.contains(id) && !deleted.contains(&id_text(*id)));
+    BackupHealth {
+        known,
+        missing,
+        protected: left
+            .iter()
+            .filter(|saved| saved.is_protected)
+            .filter_map(number)
+            .collect(),
+        ..BackupHealth::default()
+    }
+}
+
+/// Of the rules of retention, only `last` applies, and no run is long enough for an expiry. A verification takes no lock.
 async fn maintain(job: &BackupJob, order: &MaintainBackups) -> Outcome {
     let key = key_of(job);
+    store::with(&key, |repository| mark(&mut repository.backups, order));
+    if store::find(&key, |saved| {
+        saved.is_protected && order.delete.contains(&saved.backup.id)
+    })
+    .is_some()
+    {
+        return Err(ApiError::new(Code::BackupProtected, "the backup is protected"));
+    }
+    let is_absent = |id: &String| store::find(&key, |saved| saved.backup.id == *id).is_none();
+    let failure = order
+        .protect
+        .iter()
+        .any(is_absent)
+        .then(|| ApiError::new(Code::BackupNotFound, "the backup was deleted").to_reason());
     let mut doomed = order.delete.clone();
     for rule in &order.retention {
         let all = store::with(&key, |repository| repository.backups.clone());
-        let own = all.into_iter().filter(|saved| saved.backup.policy == rule.policy);
+        let own = all
+            .into_iter()
+            .filter(|saved| saved.backup.policy == rule.policy && !saved.is_protected);
         let expired = own.skip(rule.keep.unwrap_or_default().last as usize);
         doomed.extend(
             expired
@@ -205,7 +265,7 @@ async fn maintain(job: &BackupJob, order: &MaintainBackups) -> Outcome {
                 .filter(|id| *id != order.verified_backup && *id != order.last_good_backup),
         );
     }
-    if !doomed.is_empty() {
+    if order.prune || !doomed.is_empty() {
         let _lock = Lock::take(job, true)?;
         store::with(&key, |repository| {
             repository
@@ -214,17 +274,23 @@ async fn maintain(job: &BackupJob, order: &MaintainBackups) -> Outcome {
         });
         note!("backup job {} deletes {doomed:?}", job.id);
         transfer().await?;
-        if order.delete.is_empty() {
+        if doomed.len() > order.delete.len() {
             timeline::met(RETENTION);
         }
     }
     if order.verify_parts > 0 {
         transfer().await?;
     }
+    let left = store::with(&key, |repository| repository.backups.clone());
+    let newest = left.first().map(|saved| &saved.backup);
     Ok(BackupJobResult {
-        newest_backup: store::find(&key, |_| true)
-            .map(|saved| saved.backup.id)
-            .unwrap_or_default(),
+        newest_backup: newest.map(|backup| backup.id.clone()).unwrap_or_default(),
+        newest_intact: newest.cloned(),
+        health: order
+            .health
+            .as_ref()
+            .map(|before| survey(before, order, &left, &doomed)),
+        failure,
         ..BackupJobResult::default()
     })
 }

@@ -1,4 +1,4 @@
-//! The leader's worker. It lists the stores, and discards the backups of the cluster's state.
+//! The leader's worker. It lists the stores, finds no fault in them, and discards the backups of the cluster's state.
 
 use std::pin::Pin;
 

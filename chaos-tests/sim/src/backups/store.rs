@@ -26,6 +26,10 @@ pub struct Saved {
     pub backup: VmBackup,
     /// Its VM.
     pub vm: BackedUpVm,
+    /// The ID of the newest backup before it. Empty: none.
+    pub previous: String,
+    /// Whether the store has a protection mark for it.
+    pub is_protected: bool,
 }
 
 /// The contents of a repository.

@@ -16,16 +16,19 @@ use crate::timeline::{self, violation};
 const STORED: &str = "good-backup-is-stored";
 const ALONE: &str = "prune-runs-alone";
 const ATOMIC: &str = "restore-is-atomic";
+const PROTECTED: &str = "protected-backup-stays";
 const IN_PLACE: &str = "a restore replaces a content";
 
 /// What a long search must reach.
-pub const BACKUP_GOALS: [&str; 8] = [
+pub const BACKUP_GOALS: [&str; 10] = [
     "backup succeeds",
     "backup-restore succeeds",
     "backup-attachment succeeds",
     "backup-deletion succeeds",
     "backup-verification succeeds",
     "backup-maintenance succeeds",
+    "backup-pruning succeeds",
+    "backup-protection succeeds",
     IN_PLACE,
     RETENTION,
 ];
@@ -52,6 +55,10 @@ pub(super) struct Backups {
     staged: Vec<Staged>,
     /// The good backups in a restored state. They may have been deleted since it was saved.
     inherited: BTreeSet<String>,
+    /// The backups whose protection has succeeded.
+    protected: BTreeSet<String>,
+    /// The backups that a user has asked to unprotect, whatever the outcome.
+    unprotected: BTreeSet<String>,
 }
 
 fn operation(state: &State, id: &str) -> Option<OperationRecord> {
@@ -59,7 +66,7 @@ fn operation(state: &State, id: &str) -> Option<OperationRecord> {
 }
 
 fn prunes(job: &BackupJob) -> bool {
-    matches!(&job.work, Some(Work::Maintain(work)) if !work.delete.is_empty() || !work.retention.is_empty())
+    matches!(&job.work, Some(Work::Maintain(work)) if work.prune || !work.delete.is_empty() || !work.retention.is_empty())
 }
 
 fn writes(job: &BackupJob) -> bool {
@@ -133,11 +140,25 @@ impl Backups {
             .iter()
             .filter_map(|id| operation(state, id))
         {
+            self.follow_protection(&one);
             if is_active(&one) {
                 self.active.push(one.id);
             } else if one.state() == OperationState::Succeeded {
                 timeline::met(&format!("{} succeeds", one.kind));
             }
+        }
+    }
+
+    fn follow_protection(&mut self, operation: &OperationRecord) {
+        let words: Vec<&str> = operation.title.split(' ').collect();
+        match words[..] {
+            ["protect", "backup", id, ..] if operation.state() == OperationState::Succeeded => {
+                self.protected.insert(id.to_owned());
+            }
+            ["unprotect", "backup", id, ..] => {
+                self.unprotected.insert(id.to_owned());
+            }
+            _ => {}
         }
     }
 
@@ -220,6 +241,11 @@ impl Backups {
                     ),
                 ));
             }
+        }
+        let backups = store::all();
+        let mut protected = self.protected.difference(&self.unprotected);
+        if let Some(id) = protected.find(|id| backups.iter().all(|backup| backup.id != **id)) {
+            return Some((PROTECTED, format!("the protected backup {id} was deleted")));
         }
         let files = content_files();
         for Staged {

@@ -106,6 +106,7 @@ impl Storage for Folders {
         spec.pools = self.reachable_pools();
         spec.pool_limits = sizes::limits(spec.pools.iter().map(|pool| status(pool)).collect());
         spec.supports_backups = has_backups();
+        spec.supports_backup_options = has_backups();
         spec.supports_growth_trials = true;
         spec.firmware.clone_from(&self.firmware);
     }

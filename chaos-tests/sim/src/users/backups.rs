@@ -24,10 +24,16 @@ pub const COMMANDS: &[Command] = &[
         VerifyVmBackupsRequest { vm: backup.vm, store: backup.store }),
     command!("DeleteVmBackup", 5, |_| let backup = backup(|_| true)?;
         DeleteVmBackupRequest { vm: backup.uuid, backup: backup.id }),
+    command!("PruneVmBackups", 2, |_| let backup = backup(|_| true)?;
+        PruneVmBackupsRequest { vm: backup.uuid, store: backup.store, damaged: chance(30) }),
+    command!("ProtectVmBackup", 3, |_| let backup = backup(|_| true)?;
+        ProtectVmBackupRequest { vm: backup.uuid, backup: backup.id, protected: chance(70) }),
+    command!("SetVolumeBackup", 2, |of| SetVolumeBackupRequest { name: of.volume(|volume| !volume.vms.is_empty())?.name, excluded: chance(40) }),
     // A restore in place needs a stopped VM.
     command!("StopVm", 2, |_| StopVmRequest { name: backup(|backup| !backup.disks.is_empty())?.vm }),
     command!("RestoreVmBackup", 6, |of| let backup = backup(|backup| !of.0.vm_with_uuid(&backup.uuid).is_some_and(occupies))?;
-        RestoreVmBackupRequest { vm: backup.uuid, backup: backup.id, pool: sometimes(15, pool_name()) }),
+        let volumes = sometimes(25, backup.disks.iter().take(1).map(|disk| disk.name.clone()).collect());
+        RestoreVmBackupRequest { vm: backup.uuid, backup: backup.id, pool: sometimes(15, pool_name()), volumes: volumes }),
     command!("RestoreVmBackup", 4, |of| RestoreVmBackupRequest {
         vm: backup(|_| true)?.vm, backup: "latest".to_owned(), new_name: of.new_vm_name()?, keep_identity: chance(15), pool: sometimes(15, pool_name()),
     }),

@@ -53,6 +53,7 @@ pub(crate) async fn register_host(
             clear_newer_cpu_features(&mut spec);
         }
         spec.lacks_restic &= spec.supports_backups;
+        spec.supports_backup_options &= spec.supports_backups;
         if spec.certificate_authority.len() > drover_pki::KEY_ID_BYTES_MAX {
             spec.certificate_authority.clear();
         }

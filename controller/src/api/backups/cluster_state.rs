@@ -16,8 +16,8 @@ use futures_util::stream::{FuturesUnordered, StreamExt};
 use tokio::time::{Instant, timeout};
 
 use super::stores::name_of;
+use crate::api::Shared;
 use crate::api::cluster::backup::backup;
-use crate::api::{Api, Shared};
 use crate::threads::compute;
 
 /// Name of the file in each backup. It has the format of `ctl cluster backup`.
@@ -39,24 +39,12 @@ const RETRY_INTERVAL: Duration = Duration::from_secs(60);
 /// The time limit for saving and pruning.
 const TIME_MAX: Duration = Duration::from_secs(15 * 60);
 
-impl Api {
-    /// Backs up the cluster state periodically while leading. Returns only when consensus has stopped.
-    pub(crate) async fn back_up_cluster(self) {
-        let mut leadership = self.shared.consensus.leadership();
-        while leadership.wait_for(Option::is_some).await.is_ok() {
-            tokio::select! {
-                () = keep_saving(&self.shared) => {}
-                alive = leadership.changed() => if alive.is_err() { return },
-            }
-        }
-    }
-}
-
 /// The stores whose last backup is too old, or too far in the future because the clock was set back.
 fn due_stores(state: &State, now_ms: u64) -> Vec<StoredBackupStore> {
     let is_due = |store: &&BackupStore| {
         let interval_ms = u64::from(store.cluster_backup_minutes) * 60_000;
         interval_ms > 0
+            && !store.read_only()
             && state.recovery().is_none()
             && now_ms.abs_diff(store.cluster_backup_ms) >= interval_ms
     };
@@ -65,7 +53,7 @@ fn due_stores(state: &State, now_ms: u64) -> Vec<StoredBackupStore> {
         .collect()
 }
 
-async fn keep_saving(api: &Shared) {
+pub(super) async fn keep_saving(api: &Shared) {
     let consensus = &api.consensus;
     let mut tried: BTreeMap<String, Instant> = BTreeMap::new();
     // Each store has at most one attempt at a time, and waits for no other store.

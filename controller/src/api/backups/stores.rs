@@ -1,19 +1,23 @@
 //! The leader's requests to backup stores, with concurrency limits and timeouts.
 
-use std::sync::{Arc, Mutex, OnceLock};
+use std::collections::BTreeSet;
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use drover_proto::v1::worker_request::Work;
 use drover_proto::v1::{
-    StoreAccess, StoredBackupStore, UndeleteBackupStoreResponse, UndeleteCursor, WorkerRequest, WorkerResult,
-    WorkerUndelete,
+    Reason, RepositoryAccess, StoreAccess, StoredBackupStore, UndeleteBackupStoreResponse, UndeleteCursor,
+    WorkerOpenStore, WorkerRequest, WorkerResult, WorkerUndelete,
 };
 use drover_proto::{ApiError, Code};
-use drover_state::backups::{store_access, store_fault};
+use drover_state::State;
+use drover_state::backups::{repository_access, store_access, store_fault};
 use drover_state::limits::REASON_BYTES_MAX;
-use tokio::sync::Semaphore;
+use parking_lot::Mutex;
+use tokio::sync::{Notify, Semaphore};
 use tokio::time::{Instant, timeout_at};
 
+use super::listing::UnfinishedListings;
 use crate::backup_workers::{BackupWorkers, Installed};
 
 /// Total time that a call may wait for stores. Shorter than the REST request timeout.
@@ -25,7 +29,7 @@ const UNDELETE_MS: u32 = 35_000;
 /// Maximum pause between undelete calls. After it the scan restarts, because scanned files may have been deleted since.
 const UNDELETE_PAUSE_MAX: Duration = Duration::from_secs(600);
 /// Folder of the repository that is used to verify a store's key.
-pub(super) const KEY_CHECK: &str = "key-check";
+const KEY_CHECK: &str = "key-check";
 
 /// The deadline for a call that begins now.
 pub(super) fn deadline() -> Instant {
@@ -36,11 +40,61 @@ pub(super) fn name_of(stored: &StoredBackupStore) -> &str {
     stored.store.as_ref().map_or("", |store| store.name.as_str())
 }
 
-/// Builds a user-facing error from a worker's message, which is sanitized because it may quote a server or repository.
+pub(super) fn failure_of(stored: &StoredBackupStore) -> Option<&Reason> {
+    stored.store.as_ref()?.failure.as_ref()
+}
+
+/// The current version of the store; `None` if it was removed, or its settings were changed.
+pub(super) fn unchanged<'a>(state: &'a State, stored: &StoredBackupStore) -> Option<&'a StoredBackupStore> {
+    let current = state.backup_store("", name_of(stored)).ok()?;
+    let identity =
+        |of: &StoredBackupStore| (store_access(of), of.store.as_ref().map(|store| store.created_ms));
+    (identity(current) == identity(stored)).then_some(current)
+}
+
+pub(super) fn key_check(stored: &StoredBackupStore) -> RepositoryAccess {
+    repository_access(stored, KEY_CHECK.to_owned())
+}
+
+pub(super) fn repository_of(stored: &StoredBackupStore, uuid: &str) -> RepositoryAccess {
+    repository_access(stored, format!("vms/{uuid}"))
+}
+
+/// The work that checks the store's key, and lists the UUIDs of its VMs.
+pub(super) fn opening(stored: &StoredBackupStore, create: bool) -> Work {
+    Work::OpenStore(WorkerOpenStore {
+        key_check: Some(key_check(stored)),
+        create,
+    })
+}
+
+/// Access for a short request. It is exempt from the total bandwidth limit, which could make it miss its deadline.
+pub(super) fn prompt_access(stored: &StoredBackupStore) -> StoreAccess {
+    let mut access = store_access(stored);
+    access.store.get_or_insert_default().total_bandwidth_kib_s = None;
+    access
+}
+
+pub(super) fn code_of(reason: &Reason) -> Code {
+    Code::parse(&reason.code).unwrap_or(Code::Internal)
+}
+
+/// Sanitizes a worker's text, which may quote a server or a repository.
+pub(super) fn printable(text: &str) -> String {
+    let characters = text.chars().filter(|character| !character.is_control());
+    characters.take(REASON_BYTES_MAX).collect()
+}
+
+/// Builds a user-facing error from a worker's message.
 pub(super) fn shown(stored: &StoredBackupStore, code: Code, message: &str) -> ApiError {
-    let printable = message.chars().filter(|character| !character.is_control());
-    let message: String = printable.take(REASON_BYTES_MAX).collect();
-    store_fault(name_of(stored), ApiError::new(code, message))
+    store_fault(name_of(stored), ApiError::new(code, printable(message)))
+}
+
+pub(super) fn overloaded() -> ApiError {
+    ApiError::new(
+        Code::Overloaded,
+        "too many requests wait for backup stores; try again",
+    )
 }
 
 /// An unfinished recovery of deleted files. It can resume only with the same store credentials and settings.
@@ -54,6 +108,13 @@ pub(crate) struct Stores {
     workers: OnceLock<Arc<dyn BackupWorkers>>,
     places: Semaphore,
     recoveries: Mutex<Vec<Recovery>>,
+    pub(super) listings: UnfinishedListings,
+    /// Held while the leader tests a store, because all its tests use the same folder.
+    pub(super) trial: tokio::sync::Mutex<()>,
+    /// Names of the stores for which a user's call has contradicted `BackupStore.failure`.
+    pub(super) doubted: Mutex<BTreeSet<String>>,
+    /// Signals an addition to `doubted`.
+    pub(super) new_doubt: Notify,
 }
 
 impl Default for Stores {
@@ -62,6 +123,10 @@ impl Default for Stores {
             workers: OnceLock::new(),
             places: Semaphore::new(WORKERS_MAX),
             recoveries: Mutex::default(),
+            listings: UnfinishedListings::default(),
+            trial: tokio::sync::Mutex::default(),
+            doubted: Mutex::default(),
+            new_doubt: Notify::new(),
         }
     }
 }
@@ -79,11 +144,27 @@ impl Stores {
         work: Work,
         until: Instant,
     ) -> Result<WorkerResult, ApiError> {
-        let Ok(_place) = timeout_at(until, self.places.acquire()).await else {
-            let message = "too many requests wait for backup stores; try again";
-            return Err(ApiError::new(Code::Overloaded, message));
-        };
-        self.run(stored, work, Vec::new(), until).await
+        let _place = timeout_at(until, self.places.acquire())
+            .await
+            .map_err(|_| overloaded())?;
+        let opens = matches!(work, Work::OpenStore(_) | Work::CheckStore(_));
+        let result = self.run(stored, work, Vec::new(), until).await;
+        if opens && result.is_ok() == failure_of(stored).is_some() {
+            self.doubt(stored);
+        }
+        result
+    }
+
+    fn doubt(&self, stored: &StoredBackupStore) {
+        self.doubted.lock().insert(name_of(stored).to_owned());
+        self.new_doubt.notify_one();
+    }
+
+    /// Lets the watch open the store at once if a user's call has met an outage that the status does not show.
+    pub(super) fn note_fault(&self, stored: &StoredBackupStore, fault: &ApiError) {
+        if matches!(fault.code, Code::StoreUnreachable | Code::StoreRefused) && failure_of(stored).is_none() {
+            self.doubt(stored);
+        }
     }
 
     /// Recovers deleted files until the call's time limit, resuming where the previous call stopped.
@@ -92,7 +173,7 @@ impl Stores {
         stored: &StoredBackupStore,
     ) -> Result<UndeleteBackupStoreResponse, ApiError> {
         let access = store_access(stored);
-        let recoveries = || self.recoveries.lock().expect("the lock is never poisoned");
+        let recoveries = || self.recoveries.lock();
         recoveries().retain(|recovery| recovery.paused.elapsed() < UNDELETE_PAUSE_MAX);
         let cursor = recoveries()
             .iter()
@@ -115,11 +196,7 @@ impl Stores {
             });
         } else if let Some(why) = cursor.failure {
             let message = format!("{}; all other files were tried", why.message);
-            return Err(shown(
-                stored,
-                Code::parse(&why.code).unwrap_or(Code::Internal),
-                &message,
-            ));
+            return Err(shown(stored, code_of(&why), &message));
         }
         Ok(response)
     }
@@ -132,8 +209,24 @@ impl Stores {
         input: Vec<u8>,
         until: Instant,
     ) -> Result<WorkerResult, ApiError> {
+        let result = self.run_raw(stored, work, input, until).await?;
+        result.map_err(|fault| shown(stored, fault.code, &fault.message))
+    }
+
+    /// Like [`Self::run`]. The outer error is a timeout. The inner one has the worker's own text, which teams must not see.
+    pub(super) async fn run_raw(
+        &self,
+        stored: &StoredBackupStore,
+        work: Work,
+        input: Vec<u8>,
+        until: Instant,
+    ) -> Result<Result<WorkerResult, ApiError>, ApiError> {
+        let access = match work {
+            Work::SaveFile(_) | Work::Maintain(_) => store_access(stored),
+            _ => prompt_access(stored),
+        };
         let request = WorkerRequest {
-            store: Some(store_access(stored)),
+            store: Some(access),
             work: Some(work),
             ..WorkerRequest::default()
         };
@@ -148,6 +241,6 @@ impl Stores {
             );
             return Err(ApiError::new(Code::StoreUnreachable, message));
         };
-        result.map_err(|fault| shown(stored, fault.code, &fault.message))
+        Ok(result)
     }
 }

@@ -124,6 +124,7 @@ handlers! {
     ListBackupStores => read_by(backups::settings::list_stores);
     AddBackupStore => slow(STORE_TIME).call(backups::settings::add_store);
     UndeleteBackupStore => slow(STORE_TIME).call(backups::settings::undelete);
+    CheckBackupStore => slow(STORE_TIME).call(backups::checks::check);
     ListBackupPolicies => read(backups::settings::list_policies);
     SetBackupPolicy => call(backups::settings::set_policy);
     ListBackupStatus => read_by(backups::catalog::list_status);
@@ -131,6 +132,8 @@ handlers! {
     CreateVmBackup => change(Kind::CreateVmBackup);
     DeleteVmBackup => slow(STORE_TIME).call(backups::requests::delete);
     VerifyVmBackups => slow(STORE_TIME).call(backups::requests::verify);
+    PruneVmBackups => slow(STORE_TIME).call(backups::requests::prune);
+    ProtectVmBackup => slow(STORE_TIME).call(backups::requests::protect);
     RestoreVmBackup => slow(STORE_TIME).call(backups::requests::restore);
     AttachVmBackup => slow(STORE_TIME).call(backups::requests::attach);
 

@@ -77,7 +77,11 @@ pub(crate) async fn scan(call: Call, request: ScanPoolRequest) -> Result<PoolSca
     let earlier: BTreeSet<String> = earlier.map(|entry| entry.data).collect();
     let mut entries = pool_entries(&call.api.consensus.read(State::clone), pool, &listing);
     entries.retain(|entry| earlier.contains(&entry.data));
-    Ok(PoolScan { host, entries })
+    Ok(PoolScan {
+        host,
+        entries,
+        loose_files: listing.loose_files,
+    })
 }
 
 /// Adopts a volume. Data is renamed only after all checks; if the command is then lost, a scan finds the new name.

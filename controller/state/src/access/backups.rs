@@ -99,6 +99,10 @@ pub(crate) fn restore_scope<'a>(state: &'a State, restore: &'a RestoreVmBackup) 
     }
     let uuid = source_uuid(source);
     let mut targets = vec![backups_of(state, uuid, &asked.vm)];
+    // Restoring single volumes gives the VM no network and no image.
+    if !asked.volumes.is_empty() {
+        return unless_pool(&asked.pool, targets);
+    }
     // A restore in place keeps the VM's labels and rules.
     if !asked.new_name.is_empty() || state.vm_with_uuid(uuid).is_none() {
         let labels = state.backup_owner(uuid).map_or(&[][..], |(_, labels)| labels);

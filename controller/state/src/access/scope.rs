@@ -234,6 +234,12 @@ impl Scoped for rpc::CreateVolume {
         if new.is_on_export() {
             return Scope::Vms(vec![beyond_teams("volume.export", "a volume on an NBD export")]);
         }
+        if new.backup_excluded {
+            return Scope::Vms(vec![beyond_teams(
+                "volume.backup_excluded",
+                "a volume that is excluded from backups",
+            )]);
+        }
         if let Some(image) = private_image(state, "volume.image", &new.image) {
             return Scope::Vms(vec![image]);
         }

@@ -473,6 +473,10 @@ impl Tx<'_> {
                 Some(known) => {
                     let is_same = known.content_id == volume.content_id;
                     adopted.initialized |= is_same && known.initialized;
+                    // Older agents do not report the exclusion.
+                    if known.uuid == volume.uuid {
+                        adopted.backup_excluded = known.backup_excluded;
+                    }
                     // After the recovery, keep the record if another VM now uses the volume.
                     let is_taken = || {
                         let user = self.state.find_user(&volume.name, vm, |_| true);

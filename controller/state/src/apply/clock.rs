@@ -121,6 +121,16 @@ impl State {
                 }
             }
         }
+        // These times move whatever their age, so that a clock step never makes a deleted VM's backups expire.
+        self.backups.records.update_all(|record| {
+            let retries = record.outcomes.iter_mut().map(|outcome| &mut outcome.retry_ms);
+            for time_ms in retries
+                .chain([&mut record.deleted_ms])
+                .filter(|time_ms| **time_ms > 0)
+            {
+                *time_ms = time_ms.saturating_add(to_ms).saturating_sub(from_ms).max(1);
+            }
+        });
         self.clock.set_back_ms = self
             .clock
             .set_back_ms

@@ -281,6 +281,8 @@ fn digest_of(command: &Command) -> u64 {
     match body.kind.as_mut() {
         Some(Kind::DeleteVmBackup(delete)) => (delete.backup, delete.remaining) = (None, None),
         Some(Kind::VerifyVmBackups(verify)) => (verify.uuid, verify.store) = Default::default(),
+        Some(Kind::PruneVmBackups(prune)) => (prune.uuid, prune.store) = Default::default(),
+        Some(Kind::ProtectVmBackup(protect)) => protect.backup = None,
         Some(Kind::RestoreVmBackup(restore)) => restore.source = None,
         Some(Kind::AttachVmBackup(attach)) => attach.source = None,
         _ => {}

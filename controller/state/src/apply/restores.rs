@@ -117,7 +117,8 @@ impl Tx<'_> {
         }
         let original = self.state.vm_of_snapshot(snapshot);
         let now = original.map(|vm| self.copy_rules(CopyFor::Undo).spec(settled_spec(vm), original));
-        let mut notes = copy_notes::against_copy(snapshots::snapshot_spec(snapshot), now.as_ref(), spec);
+        let mut notes =
+            copy_notes::against_copy(snapshots::snapshot_spec(snapshot), now.as_ref(), None, spec);
         match now {
             Some(now) if is_clone => {
                 notes.extend(copy_notes::omitted_forwards(&forwards_to(self.state, &now.name)))

@@ -4,12 +4,13 @@ use std::collections::BTreeMap;
 
 use drover_proto::text::Text;
 use drover_proto::v1::{
-    CommandResponse, CreateVolume, DeleteVolume, ReportVolumeRequest, VmDisk, VmSpec, Volume, VolumeUpdate,
+    CommandResponse, CreateVolume, DeleteVolume, ReportVolumeRequest, SetVolumeBackupRequest, VmDisk, VmSpec,
+    Volume, VolumeUpdate,
 };
 use drover_proto::{ApiError, Code, text};
 
 use super::{Applied, Tx, applied, bounded, reason};
-use crate::fields::quoted;
+use crate::fields::{invalid, quoted};
 use crate::hosts::has_pool;
 use crate::levels::{FOLLOWING_VOLUMES, LOCAL_POOLS, VOLUME_IDENTITIES};
 use crate::limits::VOLUMES_MAX;
@@ -39,6 +40,7 @@ impl Tx<'_> {
         let mut volume = validate::volume(create.volume.as_ref())?;
         let asked = create.volume.as_ref().map(|asked| asked.kept_for.as_slice());
         volume.kept_for = self.team_of_new_volume(asked.unwrap_or_default())?;
+        volume.backup_excluded = create.volume.as_ref().is_some_and(|asked| asked.backup_excluded);
         let name = volume.name.clone();
         if self.state.volumes.contains_key(&name) {
             let message = format!("volume {} already exists", quoted(&name));
@@ -158,6 +160,28 @@ impl Tx<'_> {
             let message = format!("volume {} not found", quoted(name));
             ApiError::new(Code::VolumeNotFound, message).field("name")
         })
+    }
+
+    pub(super) fn set_volume_backup(&mut self, asked: &SetVolumeBackupRequest) -> Applied {
+        let name = asked.name.as_str();
+        let mut volume = self.known_volume(name)?.clone();
+        let is_variables =
+            (self.state.vms_with_volume(name)).any(|vm| spec_of(vm).variables_volume() == Some(name));
+        if asked.excluded && is_variables {
+            let message = format!(
+                "volume {name} has a VM's UEFI variables, which every backup needs; exclude only disks"
+            );
+            return Err(invalid("name", message));
+        }
+        if volume.backup_excluded == asked.excluded {
+            return Ok(answer(volume));
+        }
+        volume.backup_excluded = asked.excluded;
+        let message = match asked.excluded {
+            true => format!("{} excluded {name} from backups", self.caller),
+            false => format!("{} included {name} in backups", self.caller),
+        };
+        Ok(self.record_volume("volume.backup_changed", volume, message))
     }
 
     pub(super) fn delete_volume(&mut self, delete: &DeleteVolume) -> Applied {

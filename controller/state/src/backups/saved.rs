@@ -2,11 +2,12 @@
 
 use std::collections::BTreeSet;
 
-use drover_proto::v1::{BackedUpVm, BackupSource, BootMode, VmBackup, VmSpec, Volume};
+use drover_proto::backups::WARNINGS_MAX;
+use drover_proto::v1::{BackedUpVm, BackupSource, BootMode, ExcludedDisk, VmBackup, VmDisk, VmSpec, Volume};
 use drover_proto::{ApiError, Code, text};
 use prost::Message;
 
-use crate::fields::{self, invalid, quoted, truncate};
+use crate::fields::{self, invalid, listed, quoted, truncate};
 use crate::limits::{
     BACKED_UP_VM_BYTES_MAX, BACKUP_TEXT_BYTES_MAX, DISKS_MAX, LABELS_MAX, UEFI_VARIABLES_BYTES,
     VOLUME_BYTES_MAX, VOLUME_BYTES_UNIT, assignable_slots,
@@ -51,12 +52,30 @@ pub fn checked_backup(mut backup: VmBackup, store: &str, uuid: &str) -> Result<V
     backup.labels.truncate(LABELS_MAX);
     // The kernel and the initrd count as disks.
     backup.disks.truncate(DISKS_MAX + 2);
+    (backup.protected, backup.damage) = (false, None);
+    backup.excluded.retain(|volume| fields::name("", volume).is_ok());
+    backup.excluded.truncate(DISKS_MAX);
+    backup.warnings.truncate(WARNINGS_MAX);
+    for warning in &mut backup.warnings {
+        let mut message = std::mem::take(&mut warning.message);
+        make_printable(&mut message);
+        *warning = ApiError::new(Code::BackupDegraded, message).to_reason();
+    }
+    for disk in &mut backup.disks {
+        disk.blake3 = blake3::Hash::from_hex(&disk.blake3)
+            .map(|hash| hash.to_string())
+            .unwrap_or_default();
+    }
     let of_disks = (backup.disks.iter_mut()).flat_map(|disk| [&mut disk.name, &mut disk.full_read]);
     for text in of_disks.chain([&mut backup.vm, &mut backup.policy]) {
-        text.retain(|character| !character.is_control());
-        truncate(text, BACKUP_TEXT_BYTES_MAX);
+        make_printable(text);
     }
     Ok(backup)
+}
+
+fn make_printable(text: &mut String) {
+    text.retain(|character| !character.is_control());
+    truncate(text, BACKUP_TEXT_BYTES_MAX);
 }
 
 /// Refuses a description that is too large for the log.
@@ -97,7 +116,9 @@ impl Saved {
         let pin = vm.spec.as_ref().map(|spec| spec.host.clone()).unwrap_or_default();
         vm.forwards
             .retain(|saved| fields::name("", &saved.network).is_ok());
-        let spec = checked_spec(level, vm.spec.take().unwrap_or_default()).map_err(damaged)?;
+        vm.excluded.retain(|disk| fields::name("", &disk.volume).is_ok());
+        vm.excluded.truncate(DISKS_MAX);
+        let spec = checked_spec(level, vm.spec.take().unwrap_or_default(), &vm.excluded).map_err(damaged)?;
         check_volumes(&spec, &backup, &mut vm.volumes).map_err(damaged)?;
         if vm.instance_name.is_empty() {
             vm.instance_name.clone_from(&spec.name);
@@ -110,10 +131,26 @@ impl Saved {
             pin,
         })
     }
+
+    /// Refuses a request for volumes that the backup lacks.
+    pub(crate) fn check_has_volumes(&self, asked: &[String]) -> Result<(), ApiError> {
+        let names: Vec<String> = self.vm.volumes.iter().map(|volume| volume.name.clone()).collect();
+        let Some(unknown) = asked.iter().find(|name| !names.contains(name)) else {
+            return Ok(());
+        };
+        let (name, names) = (quoted(unknown), listed(&names));
+        let message = match self.vm.excluded.iter().any(|disk| disk.volume == *unknown) {
+            true => format!(
+                "volume {name} was excluded from this backup; choose a backup from before `ctl backup exclude`"
+            ),
+            false => format!("the backup has no volume {name}, only: {names}"),
+        };
+        Err(ApiError::new(Code::VolumeNotFound, message).field("volumes"))
+    }
 }
 
 /// Validates like `CreateVm`, then restores the guest-visible settings: slots, devices and UEFI variables.
-fn checked_spec(level: u32, mut saved: VmSpec) -> Result<VmSpec, ApiError> {
+fn checked_spec(level: u32, mut saved: VmSpec, excluded: &[ExcludedDisk]) -> Result<VmSpec, ApiError> {
     saved.nics.retain(|nic| !nic.unplugged);
     saved.host.clear();
     saved.boot_once = 0;
@@ -122,7 +159,16 @@ fn checked_spec(level: u32, mut saved: VmSpec) -> Result<VmSpec, ApiError> {
     if saved.boots_directly() || saved.has_network_entry() && !can_use_network {
         saved.boot_order.clear();
     }
+    // A VM without a kernel may need a disk, so an excluded one stands in during the validation.
+    let count = saved.disks.len();
+    if saved.guest_disks().next().is_none() {
+        saved.disks.extend(excluded.first().map(|disk| VmDisk {
+            volume: disk.volume.clone(),
+            ..VmDisk::default()
+        }));
+    }
     let mut spec = validate::vm_spec(level, Some(&boot::new_spec(level, &saved)?))?;
+    spec.disks.truncate(count);
     spec.rng = saved.rng;
     spec.cd_drive |= saved.cd_drive;
     spec.cloud_init_instance = saved.cloud_init_instance.min(u32::MAX.into());

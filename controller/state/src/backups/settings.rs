@@ -18,7 +18,7 @@ use crate::limits::{
 };
 use crate::requests::labels::check_labels;
 use crate::state::State;
-use crate::state::backups::store_of;
+use crate::state::backups::{policy_of, store_of};
 
 /// Weekday names in a policy's schedule, starting with Monday.
 pub const WEEKDAYS: [&str; 7] = ["mon", "tue", "wed", "thu", "fri", "sat", "sun"];
@@ -83,7 +83,8 @@ pub(crate) fn check_enabled(state: &State) -> Result<(), ApiError> {
 /// Validates the request and returns the resulting store.
 ///
 /// # Errors
-/// `invalid_argument`, `backup_name_taken`, `backup_not_found`, `protocol_version`. No message contains a secret.
+/// `invalid_argument`, `backup_name_taken`, `backup_not_found`, `protocol_version`, `store_refused`. No message
+/// contains a secret.
 pub fn checked_store(state: &State, request: &AddBackupStoreRequest) -> Result<StoredBackupStore, ApiError> {
     check_enabled(state)?;
     let mut store = request.store.clone().unwrap_or_default();
@@ -143,18 +144,108 @@ pub fn checked_store(state: &State, request: &AddBackupStoreRequest) -> Result<S
         return Err(invalid("recovery_key", message));
     }
     let before = known.store.unwrap_or_default();
+    let read_only = store.read_only.or(before.read_only).filter(|is_set| *is_set);
     let store = BackupStore {
         key_id: key_id(&recovery_key),
         created_ms: before.created_ms,
         cluster_backup_ms: before.cluster_backup_ms,
-        cluster_backup_failure: before.cluster_backup_failure.filter(|_| minutes > 0),
+        cluster_backup_failure: before
+            .cluster_backup_failure
+            .filter(|_| minutes > 0 && read_only.is_none()),
+        read_only,
+        expire_deleted_days: store
+            .expire_deleted_days
+            .or(before.expire_deleted_days)
+            .filter(|days| *days > 0),
+        total_bandwidth_kib_s: store
+            .total_bandwidth_kib_s
+            .or(before.total_bandwidth_kib_s)
+            .filter(|limit| *limit > 0),
+        failure: None,
+        usage: None,
+        warnings: Vec::new(),
         ..store
     };
+    check_options(state, &store)?;
     Ok(StoredBackupStore {
         store: Some(store),
         credentials,
         recovery_key,
     })
+}
+
+/// Checks the optional settings, and that nothing relies on writes or deletions that the store does not allow.
+fn check_options(state: &State, store: &BackupStore) -> Result<(), ApiError> {
+    check_maxima(&[
+        (
+            "store.expire_deleted_days",
+            store.expire_deleted_days().into(),
+            BACKUP_DAYS_MAX,
+        ),
+        (
+            "store.total_bandwidth_kib_s",
+            store.total_bandwidth_kib_s(),
+            BANDWIDTH_MIB_S_MAX * 1024,
+        ),
+    ])?;
+    let writers = [
+        (store.object_lock_days, "Object Lock", "--object-lock-days"),
+        (store.expire_deleted_days(), "expiry", "--expire-deleted-days"),
+    ];
+    if store.read_only()
+        && !state
+            .backups
+            .store(&store.name)
+            .is_some_and(BackupStore::read_only)
+        && let Some((_, what, option)) = writers.into_iter().find(|(days, ..)| *days > 0)
+    {
+        let message = format!(
+            "backup store {} cannot become read-only, because {what} needs writes; turn it off with `{option} 0`",
+            store.name
+        );
+        return Err(ApiError::new(Code::StoreRefused, message).field("store.read_only"));
+    }
+    if store.object_lock_days > 0 {
+        check_writable("store.object_lock_days", store, "renew Object Lock")?;
+    }
+    if store.expire_deleted_days() > 0 {
+        check_prunable("store.expire_deleted_days", store, "expire backups")?;
+    }
+    let mut policies = state.backup_policies().map(policy_of);
+    if store.read_only()
+        && let Some(user) = policies.find(|policy| policy.store == store.name && !policy.paused)
+    {
+        let message = format!(
+            "backup store {} cannot become read-only, because policy {} uses it; pause or delete the policy first",
+            store.name, user.name
+        );
+        return Err(ApiError::new(Code::StoreRefused, message).field("store.read_only"));
+    }
+    Ok(())
+}
+
+/// Refuses `action`, such as "take backups", in a read-only store.
+pub(crate) fn check_writable(field: &str, store: &BackupStore, action: &str) -> Result<(), ApiError> {
+    if !store.read_only() {
+        return Ok(());
+    }
+    let name = &store.name;
+    let message = format!(
+        "cannot {action} in the read-only backup store {name}; `ctl backup store set {name} --no-read-only` allows writes"
+    );
+    Err(ApiError::new(Code::StoreRefused, message).field(field))
+}
+
+/// Refuses `action` in a store that the cluster does not prune.
+pub(crate) fn check_prunable(field: &str, store: &BackupStore, action: &str) -> Result<(), ApiError> {
+    if !store.append_only {
+        return check_writable(field, store, action);
+    }
+    let message = format!(
+        "cannot {action} in the append-only backup store {}: its owner decides what is kept, with `restic forget --prune`",
+        store.name
+    );
+    Err(ApiError::new(Code::StoreRefused, message).field(field))
 }
 
 fn check_maxima(values: &[(&str, u64, u64)]) -> Result<(), ApiError> {
@@ -237,6 +328,9 @@ pub(crate) fn checked_policy(state: &State, asked: Option<&BackupPolicy>) -> Res
     fields::name("policy.name", &policy.name)?;
     let store = store_of(state.backup_store("policy.store", &policy.store)?);
     policy.store.clone_from(&store.name);
+    if !policy.paused {
+        check_writable("policy.store", store, "take backups")?;
+    }
     check_labels("policy.labels", &mut policy.labels)?;
     check_schedule(&mut policy)?;
     check_freeze("policy.freeze", policy.freeze)?;
@@ -322,6 +416,9 @@ pub fn store_access(stored: &StoredBackupStore) -> StoreAccess {
             created_ms: 0,
             cluster_backup_ms: 0,
             cluster_backup_failure: None,
+            failure: None,
+            usage: None,
+            warnings: Vec::new(),
             ..store
         }),
         credentials: stored.credentials.clone(),
@@ -342,15 +439,16 @@ pub fn repository_access(stored: &StoredBackupStore, folder: String) -> Reposito
 /// Prepares a job's or worker's error for display. Teams see only a summary: the text may name a server or folder.
 pub fn store_fault(store: &str, fault: ApiError) -> ApiError {
     let summary = match fault.code {
-        // Only agents and VMMs use these codes, for errors about the VM.
-        Code::VmState
+        // These errors name only the VM or its backup.
+        Code::BackupProtected
+        | Code::VmState
         | Code::VmStopped
         | Code::MigrationActive
         | Code::SnapshotActive
         | Code::DeviceMissing
         | Code::NoDriver
         | Code::PortClosed => return fault,
-        Code::StoreUnreachable | Code::StoreRefused | Code::StoreFull => {
+        Code::StoreUnreachable | Code::StoreRefused | Code::StoreFull | Code::StoreUnsuitable => {
             format!("backup store {store} cannot be used")
         }
         Code::BackupNotFound => format!("the backup was not found in store {store}"),

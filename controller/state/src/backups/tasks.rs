@@ -14,13 +14,14 @@ use std::cmp::Reverse;
 use std::collections::BTreeSet;
 
 use drover_proto::v1::backup_job::Work;
-use drover_proto::v1::{BackupJob, BackupTask, Host, TakeBackup, Vm, VmState, Volume};
+use drover_proto::v1::{BackupJob, BackupRecord, BackupTask, Host, TakeBackup, Vm, VmState, Volume};
 use drover_proto::{ApiError, Code, text};
 
+use crate::backups::health::{can_survey, has_expired, knows_options, may_have_protected};
 use crate::backups::settings::{repository_access, store_access};
 use crate::hosts::cluster_shutdown::check_not_shut_down;
 use crate::hosts::{has_pool, host_name};
-use crate::levels::ALL_CONFLICTS;
+use crate::levels::{ALL_CONFLICTS, BACKUP_HEALTH};
 use crate::limits::{BACKUP_HOSTS_TRIED_MAX, HOST_BACKUP_JOBS_MAX};
 use crate::operations::conflicts::{Intent, check_free, check_not_being_copied};
 use crate::reasons::vm_name;
@@ -89,7 +90,8 @@ fn standing(task: &BackupTask, host: &Host) -> (bool, Reverse<usize>) {
 
 /// Whether a restore or maintenance that has failed with `code` may succeed on a host that has not tried it.
 pub(crate) fn may_succeed_elsewhere(state: &State, task: &BackupTask, code: Code) -> bool {
-    let is_next = |host: &Host| can_work(task, host) && failures_on(task, host) == 0 && may_try(task, host);
+    let is_next =
+        |host: &Host| can_work(state, task, host) && failures_on(task, host) == 0 && may_try(task, host);
     is_host_fault(code) && !matches!(work_of(task), Work::Take(_)) && state.hosts().any(is_next)
 }
 
@@ -103,8 +105,9 @@ pub(crate) fn image_hosts(state: &State, task: &BackupTask) -> Vec<String> {
 
 fn host_for_images<'a>(state: &'a State, task: &BackupTask) -> Result<&'a str, ApiError> {
     let images = restored_images(task);
-    let is_due =
-        |host: &&Host| can_work(task, host) && images.iter().any(|image| image_on(host, image).is_none());
+    let is_due = |host: &&Host| {
+        can_work(state, task, host) && images.iter().any(|image| image_on(host, image).is_none())
+    };
     let hosts = task.image_hosts.iter().filter_map(|name| state.host(name));
     let mut hosts = hosts.filter(is_due).peekable();
     if hosts.peek().is_none() {
@@ -114,7 +117,7 @@ fn host_for_images<'a>(state: &'a State, task: &BackupTask) -> Result<&'a str, A
         ));
     }
     check_turn(state, task)?;
-    choose(state, hosts, |_| true)
+    choose(state, task, hosts, |_| true)
 }
 
 /// An agent runs one restic at a time, to bound its memory. A second job would only keep backups and restores waiting.
@@ -136,10 +139,80 @@ pub(crate) fn is_being_backed_up(state: &State, vm: &Vm) -> bool {
     !state.backups.tasks.is_empty() && state.backups.tasks.find(TaskBy::Vm, uuid_of(vm)).any(is_taking)
 }
 
+/// Whether the task runs while the cluster is shut down: a user's cold backup, or a user's maintenance.
+fn runs_in_shutdown(state: &State, task: &BackupTask) -> bool {
+    state.feature_level >= BACKUP_HEALTH
+        && !task.scheduled
+        && match work_of(task) {
+            Work::Take(_) => state.vm_with_uuid(&task.uuid).is_some_and(|vm| !occupies(vm)),
+            Work::Read(_) => false,
+            Work::Maintain(_) => true,
+        }
+}
+
+/// The option of the task that an older agent would ignore, if any.
+fn needed_option(state: &State, task: &BackupTask) -> Option<&'static str> {
+    if state.feature_level < BACKUP_HEALTH {
+        return None;
+    }
+    let store = state.backups.store(&task.store)?;
+    let (option, follows_from_state) = match work_of(task) {
+        _ if store.read_only() => ("read-only stores", true),
+        Work::Read(_) => ("`--allow-damage`", false),
+        _ if store.total_bandwidth_kib_s() > 0 => ("a store's total bandwidth", true),
+        Work::Take(_) => {
+            let vm = state.vm_with_uuid(&task.uuid);
+            (
+                "excluded volumes",
+                vm.is_some_and(|vm| !state.excluded_volumes(vm).is_empty()),
+            )
+        }
+        Work::Maintain(work) if work.prune => ("`ctl backup prune`", true),
+        Work::Maintain(work) if !work.expire_through.is_empty() => ("the expiry of backups", true),
+        // An older worker does not ask whether the bucket has Object Lock, and may overwrite its files.
+        Work::Maintain(_) if store.object_lock_days > 0 && can_survey(state) => ("testing Object Lock", true),
+        Work::Maintain(_) => {
+            let record = state.backups.record(&task.uuid, &task.store);
+            (
+                "protected backups",
+                task.prunes && record.is_some_and(may_have_protected),
+            )
+        }
+    };
+    (follows_from_state || work_of(task).needs_options(store)).then_some(option)
+}
+
+/// Whether the task is a scheduled pruning of a repository that a restore needs.
+pub(crate) fn yields_to_restore(state: &State, task: &BackupTask) -> bool {
+    let needs_it =
+        |other: &BackupTask| is_read(other) && other.uuid == task.uuid && other.store == task.store;
+    state.feature_level >= BACKUP_HEALTH
+        && task.scheduled
+        && task.prunes
+        && state.backups.tasks.find(TaskBy::Vm, &task.uuid).any(needs_it)
+}
+
+/// Whether the task is a restore, which scheduled work never delays.
+pub(crate) fn is_urgent(state: &State, task: &BackupTask) -> bool {
+    state.feature_level >= BACKUP_HEALTH && is_read(task)
+}
+
+/// The number of running jobs that users have requested.
+fn requested_jobs(state: &State, by: TaskBy, name: &str) -> usize {
+    state
+        .backups
+        .tasks
+        .find(by, name)
+        .filter(|task| !task.scheduled)
+        .count()
+}
+
 /// The host that can begin an attempt now.
 pub(crate) fn host_for<'a>(state: &'a State, task: &BackupTask) -> Result<&'a str, ApiError> {
     check_possible(state, task)?;
-    check_not_shut_down(state)?;
+    if !runs_in_shutdown(state, task) {
+        check_not_shut_down(state)?;
+    }
     if task.filled {
         return host_for_images(state, task);
     }
@@ -155,18 +228,27 @@ pub(crate) fn host_for<'a>(state: &'a State, task: &BackupTask) -> Result<&'a st
         (runs_it, reached.count())
     };
     let host = match work_of(task) {
-        Work::Take(_) => host_for_backup(state, existing_vm(state, &task.uuid)?),
-        Work::Read(_) => choose(state, state.hosts().filter(|host| can_fill(task, host)), |host| {
-            (standing(task, host), closeness(host))
-        }),
-        Work::Maintain(_) => choose(state, state.hosts(), |host| {
+        Work::Take(_) => host_for_backup(state, task, existing_vm(state, &task.uuid)?),
+        Work::Read(_) => choose(
+            state,
+            task,
+            state.hosts().filter(|host| can_fill(task, host)),
+            |host| (standing(task, host), knows_options(state, host), closeness(host)),
+        ),
+        Work::Maintain(_) => choose(state, task, state.hosts(), |host| {
             // A stable hash breaks ties, so the same host is chosen every day.
             let turn = digest(format!("{}/{}", host_name(host), task.uuid).as_bytes());
             // A host without restic can still renew Object Lock.
             let has_restic = host.spec.as_ref().is_some_and(|spec| !spec.lacks_restic);
             let mut failed = record.into_iter().flat_map(|record| &record.failed_hosts);
             let has_failed = failed.any(|name| name == host_name(host));
-            let fitness = (standing(task, host), has_restic, has_pruned(host), !has_failed);
+            let fitness = (
+                standing(task, host),
+                has_restic,
+                has_pruned(host),
+                knows_options(state, host),
+                !has_failed,
+            );
             let last = task.interruption.as_ref().and_then(|why| Code::parse(&why.code));
             let can_unlock = last == Some(Code::RepositoryLocked) && has_pruned(host);
             (can_unlock, fitness, closeness(host), host.cordon.is_none(), turn)
@@ -215,7 +297,16 @@ fn check_turn(state: &State, task: &BackupTask) -> Result<(), ApiError> {
             other.number
         )));
     }
-    if has_room(state, &task.store, &task.policy) {
+    if yields_to_restore(state, task) {
+        return Err(queued("a restore needs the VM's backups".to_owned()));
+    }
+    let limit = state
+        .backups
+        .store(&task.store)
+        .map_or(0, |store| store.concurrency as usize);
+    if has_room(state, &task.store, &task.policy)
+        || is_urgent(state, task) && requested_jobs(state, TaskBy::Store, &task.store) < limit
+    {
         return Ok(());
     }
     Err(queued(format!(
@@ -230,19 +321,24 @@ fn can_fill(task: &BackupTask, host: &Host) -> bool {
         .all(|(_, volume)| has_pool(host, &volume.pool))
 }
 
-fn can_work(task: &BackupTask, host: &Host) -> bool {
-    host.is_reachable() && supports_backups(host) && can_fill(task, host)
+fn can_work(state: &State, task: &BackupTask, host: &Host) -> bool {
+    host.is_reachable()
+        && supports_backups(host)
+        && can_fill(task, host)
+        && (knows_options(state, host) || needed_option(state, task).is_none())
 }
 
+/// The volumes that the VM's backups include.
 fn volumes_of<'a>(state: &'a State, vm: &Vm) -> Vec<&'a Volume> {
     let disks = spec_of(vm).disks.iter();
-    disks.filter_map(|disk| state.volume(&disk.volume)).collect()
+    let volumes = disks.filter_map(|disk| state.volume(&disk.volume));
+    volumes.filter(|volume| !volume.backup_excluded).collect()
 }
 
-fn host_for_backup<'a>(state: &'a State, vm: &Vm) -> Result<&'a str, ApiError> {
+fn host_for_backup<'a>(state: &'a State, task: &BackupTask, vm: &Vm) -> Result<&'a str, ApiError> {
     check_readable(state, vm)?;
     if occupies(vm) {
-        return choose(state, state.host(host_of(vm)).into_iter(), |_| true);
+        return choose(state, task, state.host(host_of(vm)).into_iter(), |_| true);
     }
     let (spec, volumes) = (spec_of(vm), volumes_of(state, vm));
     let reaches = |host: &&Host| {
@@ -253,12 +349,13 @@ fn host_for_backup<'a>(state: &'a State, vm: &Vm) -> Result<&'a str, ApiError> {
         let mut images = [&spec.kernel, &spec.initrd].into_iter();
         images.all(|name| name.is_empty() || image_on(host, name).is_some())
     };
-    choose(state, state.hosts().filter(reaches), has_images)
+    choose(state, task, state.hosts().filter(reaches), has_images)
 }
 
 /// Chooses the least busy of the `hosts` that are up and have the highest `preference`.
 fn choose<'a, P: Ord>(
     state: &State,
+    task: &BackupTask,
     hosts: impl Iterator<Item = &'a Host>,
     preference: impl Fn(&Host) -> P,
 ) -> Result<&'a str, ApiError> {
@@ -268,17 +365,29 @@ fn choose<'a, P: Ord>(
         return Err(ApiError::new(Code::PoolNotFound, message));
     };
     hosts.retain(|host| supports_backups(host));
-    let Some(able) = hosts.first().copied().map(host_name) else {
+    let Some(mut able) = hosts.first().copied().map(host_name) else {
         let message = format!(
             "{first} does not support backups, and no other host can do this; upgrade its agent, and install drover-backup there"
         );
         return Err(ApiError::new(Code::BackupUnsupported, message));
     };
+    if let Some(option) = needed_option(state, task) {
+        hosts.retain(|host| knows_options(state, host));
+        let Some(newer) = hosts.first().copied().map(host_name) else {
+            let message =
+                format!("{able} does not support {option}, and no other host can do this; upgrade its agent");
+            return Err(ApiError::new(Code::BackupUnsupported, message));
+        };
+        able = newer;
+    }
     hosts.retain(|host| host.is_reachable());
     if let Some(highest) = hosts.iter().map(|host| preference(host)).max() {
         hosts.retain(|host| preference(host) == highest);
     }
-    let jobs = |host: &Host| state.backups.count(TaskBy::Host, host_name(host));
+    let jobs = |host: &Host| match is_urgent(state, task) {
+        true => requested_jobs(state, TaskBy::Host, host_name(host)),
+        false => state.backups.count(TaskBy::Host, host_name(host)),
+    };
     let rank = |host: &&Host| {
         (
             jobs(host) >= HOST_BACKUP_JOBS_MAX,
@@ -332,11 +441,39 @@ fn is_same(state: &State, then: &Volume) -> bool {
     now.is_some_and(|now| is_unchanged(now, then) && now.pool == then.pool && now.moving.is_none())
 }
 
+/// Fails if the store's settings, or the return of a deleted VM, no longer allow the task.
+fn check_still_allowed(state: &State, task: &BackupTask) -> Result<(), ApiError> {
+    let writes = match work_of(task) {
+        Work::Take(_) => true,
+        Work::Read(_) => false,
+        Work::Maintain(work) => {
+            let is_due = |record: &BackupRecord| has_expired(state, record, work.time_ms);
+            if !work.expire_through.is_empty()
+                && !state.backups.record(&task.uuid, &task.store).is_some_and(is_due)
+            {
+                return Err(ApiError::new(Code::Cancelled, "the backups no longer expire"));
+            }
+            task.prunes || !work.protect.is_empty() || !work.unprotect.is_empty()
+        }
+    };
+    if writes
+        && state
+            .backups
+            .store(&task.store)
+            .is_some_and(|store| store.read_only())
+    {
+        let message = format!("backup store {} was made read-only", task.store);
+        return Err(ApiError::new(Code::Cancelled, message));
+    }
+    Ok(())
+}
+
 /// Fails if no attempt can succeed any more.
 pub(crate) fn check_possible(state: &State, task: &BackupTask) -> Result<(), ApiError> {
     if matches!(work_of(task), Work::Take(_)) {
         existing_vm(state, &task.uuid)?;
     }
+    check_still_allowed(state, task)?;
     if task.target.is_empty() {
         return Ok(());
     }
@@ -377,7 +514,10 @@ pub(crate) fn check_possible(state: &State, task: &BackupTask) -> Result<(), Api
 
 /// Fails if the running attempt cannot continue, or if its result could be wrong.
 pub(crate) fn check_attempt(state: &State, task: &BackupTask) -> Result<(), ApiError> {
-    if !state.host(&task.host).is_some_and(|host| can_work(task, host)) {
+    if !state
+        .host(&task.host)
+        .is_some_and(|host| can_work(state, task, host))
+    {
         let message = format!(
             "{} is down or unreachable, or has lost a pool or drover-backup",
             task.host
@@ -414,6 +554,11 @@ pub(crate) fn job_of(state: &State, task: &BackupTask) -> Option<BackupJob> {
         policy.map_or(0, |policy| policy.bandwidth_mib_s),
     ];
     access.bandwidth_mib_s = limits.into_iter().filter(|limit| *limit > 0).min().unwrap_or(0);
+    if is_read(task)
+        && let Some(store) = &mut access.store
+    {
+        store.total_bandwidth_kib_s = None;
+    }
     let mut job = task.job.clone()?;
     if task.filled
         && let Some(Work::Read(read)) = &mut job.work

@@ -32,7 +32,7 @@ pub enum Topic {
     Drains,
     /// A change of any stored operation.
     Operations,
-    /// A change of a backup store, policy or task.
+    /// A change of a backup store, policy, record or task, or of the labels by which policies select VMs.
     Backups,
     /// The desired state of this host, without its peers.
     Host(String),
@@ -54,11 +54,11 @@ struct Changes {
     operations: BTreeSet<u64>,
     /// The changed backup tasks, including tasks whose store or policy may have changed.
     backup_tasks: BTreeSet<u64>,
+    backup_records: BTreeSet<(String, String)>,
 }
 
 /// The topics that a log entry may have changed, given the state `before` and `after` the entry.
 pub(crate) fn touched(before: &State, after: &mut State) -> BTreeSet<Topic> {
-    after.backups.records.take_changes(&before.backups.records);
     let mut backup_tasks = after.backups.tasks.take_changes(&before.backups.tasks);
     if has_new_backup_settings(before, after) {
         backup_tasks.extend(after.backups.tasks.keys().copied());
@@ -73,6 +73,7 @@ pub(crate) fn touched(before: &State, after: &mut State) -> BTreeSet<Topic> {
         removals: after.removals.take_changes(&before.removals),
         operations: after.operations.take_changes(&before.operations),
         backup_tasks,
+        backup_records: after.backups.records.take_changes(&before.backups.records),
     };
     after.index_migrations(before, &changes.vms, &changes.migrations);
     let common = |state: &State| {
@@ -134,6 +135,17 @@ fn has_new_cluster_addresses(before: &State, after: &State, changes: &Changes) -
         && cluster_addresses(before) != cluster_addresses(after)
 }
 
+fn concerns_backups(before: &State, after: &State, changes: &Changes) -> bool {
+    let is_relabelled = |name: &String| {
+        let both = before.vm(name).zip(after.vm(name));
+        both.is_some_and(|(old, new)| spec_of(old).labels != spec_of(new).labels)
+    };
+    !changes.backup_tasks.is_empty()
+        || !changes.backup_records.is_empty()
+        || has_new_backup_settings(before, after)
+        || (!after.backups.stores.is_empty() && changes.vms.iter().any(is_relabelled))
+}
+
 fn has_new_backup_settings(before: &State, after: &State) -> bool {
     let (before, after) = (&before.backups, &after.backups);
     !before.stores.is_shared_with(&after.stores) || !before.policies.is_shared_with(&after.policies)
@@ -163,8 +175,7 @@ fn tasks(before: &State, after: &State, changes: &Changes) -> BTreeSet<Topic> {
         (objects && !after.hosts.tagged(By::Task, "").is_empty()).then_some(Topic::Drains),
         (!changes.migrations.is_empty()).then_some(Topic::Migrations),
         (!changes.operations.is_empty()).then_some(Topic::Operations),
-        (!changes.backup_tasks.is_empty() || has_new_backup_settings(before, after))
-            .then_some(Topic::Backups),
+        concerns_backups(before, after, changes).then_some(Topic::Backups),
         vms.any(|vm| vm.shutdown != 0).then_some(Topic::Shutdowns),
     ];
     topics.into_iter().flatten().collect()

@@ -97,6 +97,7 @@ fn needs<'a>(state: &'a State, command: &'a K) -> Vec<Need<'a>> {
         | K::EndOperation(_)
         // These commands queue work that waits for other operations.
         | K::ShutdownCluster(_) | K::CreateVmBackup(_) | K::DeleteVmBackup(_) | K::VerifyVmBackups(_)
+        | K::PruneVmBackups(_) | K::ProtectVmBackup(_)
         // The handlers of these commands refuse an object that is in use.
         | K::DeleteNetwork(_) | K::RemoveBackupStore(_) | K::BeginOperation(_) | K::RestoreCluster(_)
         // No operation undoes these changes.
@@ -108,7 +109,7 @@ fn needs<'a>(state: &'a State, command: &'a K) -> Vec<Need<'a>> {
         | K::StartCluster(_) | K::SetVmAvailability(_) | K::RequestPostCopy(_) | K::AddPool(_) | K::CreateVolume(_)
         | K::CreateNetwork(_) | K::AddBackupStore(_) | K::SetBackupPolicy(_) | K::DeleteBackupPolicy(_)
         | K::CreateFirewallPolicy(_) | K::SetFirewallPolicy(_) | K::DeleteFirewallPolicy(_) | K::RemovePortForward(_)
-        | K::SetHostBridges(_)
+        | K::SetHostBridges(_) | K::SetVolumeBackup(_)
         // Reports of hosts and steps of the leader, which advance the operations.
         | K::InitCluster(_) | K::RegisterHost(_) | K::UpdateHost(_) | K::HostDown(_) | K::HostUp(_)
         | K::NoteUnreachable(_) | K::RaiseFeatureLevel(_) | K::Batch(_) | K::NoteDrain(_) | K::NoteDataObstacle(_)
@@ -122,7 +123,8 @@ fn needs<'a>(state: &'a State, command: &'a K) -> Vec<Need<'a>> {
         | K::EndSnapshotMove(_) | K::ReportSnapshot(_) | K::BeginRestore(_) | K::ReportVolume(_)
         | K::ExpireOperation(_) | K::RecordImage(_) | K::ReportImageRemoval(_) | K::NoteClusterBackup(_)
         | K::AdvanceBackupPolicy(_) | K::ScheduleBackup(_) | K::StartBackupTask(_) | K::ReportBackupJob(_)
-        | K::EndBackupTask(_) | K::EndDrain(_) | K::FailOverVm(_) | K::ExpireRuns(_)
+        | K::EndBackupTask(_) | K::EndDrain(_) | K::FailOverVm(_) | K::ExpireRuns(_) | K::NoteBackupStore(_)
+        | K::AnnounceBackupProblems(_)
         => Vec::new(),
     }
 }

@@ -2,15 +2,15 @@
 //!
 //! No deadlock is possible, because an operation whose VM only waits for placement is not counted.
 
-use drover_proto::v1::{OperationState, StoredOperation};
+use drover_proto::v1::{OperationState, ShutdownPhase, StoredOperation};
 use drover_proto::{ApiError, Code};
 
 use super::records::drain_id;
 use super::table::{OperationBy, id_of, is_background};
 use crate::fields::listed;
-use crate::levels::ALL_CONFLICTS;
+use crate::levels::{ALL_CONFLICTS, BACKUP_HEALTH};
 use crate::state::State;
-use crate::state::backups::staged;
+use crate::state::backups::{is_read, staged};
 use crate::storage::host_data::{Item, belongs_to};
 
 impl State {
@@ -48,9 +48,19 @@ impl State {
         moving.flat_map(|item| [item.pool(), item.final_pool()]).collect()
     }
 
-    /// The IDs of the operations for which any host copies data now.
+    /// The IDs of the operations for which any host copies data now. A cluster shutdown does not wait for users' backups
+    /// and their maintenance, so these count only after it has stopped the guests.
     pub(crate) fn copying_operations(&self) -> Vec<String> {
-        self.running_operations(|operation| self.copying_host(operation).is_some())
+        let mut ids = self.running_operations(|operation| self.copying_host(operation).is_some());
+        let has_stopped = self
+            .shutdown()
+            .is_some_and(|shutdown| shutdown.phase() == ShutdownPhase::Stopped);
+        if has_stopped && self.feature_level >= BACKUP_HEALTH {
+            let running = self.backups.tasks.values().filter(|task| !task.host.is_empty());
+            let of_users = running.filter(|task| !task.scheduled && !is_read(task));
+            ids.extend(of_users.map(|task| format!("o{}", task.number)));
+        }
+        ids
     }
 
     /// Refuses a host that copies data for an operation, or whose own pools an operation uses. The moves of the host's

@@ -5,6 +5,7 @@ use drover_proto::v1::{CommandResponse, Role, StoredOperation, StoredStep};
 
 use super::steps::created::CLIENT_STEPS;
 use super::steps::{Action, backups, restore, snapshot_moves, snapshots, vm_moves, volumes};
+use crate::fields::listed;
 use crate::storage::volume_moves::group_of;
 
 pub(crate) struct OperationKind {
@@ -70,6 +71,14 @@ const BACKUP_DELETION: OperationKind = OperationKind {
     role: Role::Admin,
     ..of_backups("backup-deletion", &[&backups::MAINTAIN])
 };
+const BACKUP_PRUNING: OperationKind = OperationKind {
+    name: "backup-pruning",
+    ..BACKUP_DELETION
+};
+const BACKUP_PROTECTION: OperationKind = OperationKind {
+    name: "backup-protection",
+    ..BACKUP_DELETION
+};
 
 pub(crate) const VM_IMPORT: OperationKind = kind("vm-import", &[]);
 pub(crate) const VM_CREATION: OperationKind = kind("vm-creation", &[]);
@@ -91,6 +100,8 @@ const KINDS: &[OperationKind] = &[
     BACKUP_MAINTENANCE,
     BACKUP_VERIFICATION,
     BACKUP_DELETION,
+    BACKUP_PRUNING,
+    BACKUP_PROTECTION,
     VM_IMPORT,
     VM_CREATION,
     VALIDATION,
@@ -178,9 +189,23 @@ fn started_by_backup(command: &Kind) -> Option<(OperationKind, String)> {
             let (id, vm) = (&of.backup.as_ref()?.id, &of.asked.as_ref()?.vm);
             (BACKUP_DELETION, format!("delete backup {id} of {vm}"))
         }
+        Kind::PruneVmBackups(of) => (
+            BACKUP_PRUNING,
+            format!("prune the backups of {}", of.asked.as_ref()?.vm),
+        ),
+        Kind::ProtectVmBackup(of) => {
+            let (id, asked) = (&of.backup.as_ref()?.id, of.asked.as_ref()?);
+            let verb = if asked.protected { "protect" } else { "unprotect" };
+            (BACKUP_PROTECTION, format!("{verb} backup {id} of {}", asked.vm))
+        }
         Kind::RestoreVmBackup(of) => {
             let (id, asked) = (&of.source.as_ref()?.backup.as_ref()?.id, of.asked.as_ref()?);
             let title = match asked.new_name.as_str() {
+                "" if !asked.volumes.is_empty() => format!(
+                    "restore {} of {} from backup {id}",
+                    listed(&asked.volumes),
+                    asked.vm
+                ),
                 "" => format!("restore {} from backup {id}", asked.vm),
                 name => format!("restore backup {id} of {} as {name}", asked.vm),
             };

@@ -35,6 +35,10 @@ impl Backups {
         })
     }
 
+    pub(crate) fn store(&self, name: &str) -> Option<&BackupStore> {
+        self.stores.get(name).map(store_of)
+    }
+
     pub(crate) fn record(&self, uuid: &str, store: &str) -> Option<&BackupRecord> {
         self.records.get(&(uuid.to_owned(), store.to_owned()))
     }
@@ -170,6 +174,8 @@ pub(crate) enum RecordBy {
     /// The last name of a deleted VM.
     Name,
     PruningHost,
+    /// The store of an existing VM's backups that await no pruning, in order of their last scheduled maintenance.
+    Pruned,
 }
 
 impl Row for BackupRecord {
@@ -178,10 +184,12 @@ impl Row for BackupRecord {
 
     fn tags(&self) -> Vec<Tag<'_, RecordBy>> {
         let (vm, host) = (self.vm.as_str(), self.pruning_host.as_str());
+        let is_pruned = !self.needs_pruning && self.deleted_event == 0 && self.last_good.is_some();
         let tags = [
             (self.deleted_event > 0).then_some((RecordBy::Deleted, "", self.deleted_event)),
             (!vm.is_empty()).then_some((RecordBy::Name, vm, 0)),
             (!host.is_empty()).then_some((RecordBy::PruningHost, host, 0)),
+            is_pruned.then_some((RecordBy::Pruned, self.store.as_str(), self.maintained_event)),
         ];
         tags.into_iter().flatten().collect()
     }

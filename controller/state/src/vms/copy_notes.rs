@@ -33,8 +33,18 @@ fn differences(one: &VmSpec, other: &VmSpec) -> Vec<&'static str> {
 }
 
 /// Describes how `result` differs from its copy `saved`. `now` is the original, if it still exists.
-pub(crate) fn against_copy(saved: &VmSpec, now: Option<&VmSpec>, result: &VmSpec) -> Vec<Reason> {
-    let not_current = differences(now.unwrap_or(saved), result);
+/// `last_labels` are the labels at its deletion, if the cluster keeps them apart from the copy.
+pub(crate) fn against_copy(
+    saved: &VmSpec,
+    now: Option<&VmSpec>,
+    last_labels: Option<&[String]>,
+    result: &VmSpec,
+) -> Vec<Reason> {
+    let deleted = VmSpec {
+        labels: last_labels.unwrap_or(&saved.labels).to_vec(),
+        ..saved.clone()
+    };
+    let not_current = differences(now.unwrap_or(&deleted), result);
     let with_pin = VmSpec {
         host: now.unwrap_or(saved).host.clone(),
         ..saved.clone()
@@ -59,6 +69,12 @@ pub(crate) fn against_copy(saved: &VmSpec, now: Option<&VmSpec>, result: &VmSpec
             has_withdrawn_key,
             Code::SettingChanged,
             "the restored disks may still contain a withdrawn SSH key; remove it in the guest".to_owned(),
+        ),
+        (
+            now.is_none() && !keys(result).is_empty(),
+            Code::SettingChanged,
+            "the VM has the saved SSH keys; remove any that were withdrawn since, in the guest too"
+                .to_owned(),
         ),
         (
             result.cloud_init_instance > saved.cloud_init_instance,

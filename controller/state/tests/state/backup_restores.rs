@@ -15,11 +15,11 @@ use crate::operations::{by_ada, with_team};
 use crate::quotas::quota;
 use crate::volume_moves::removals;
 
-fn spec<'a>(c: &'a Cluster, vm: &str) -> &'a VmSpec {
+pub fn spec<'a>(c: &'a Cluster, vm: &str) -> &'a VmSpec {
     c.vm(vm).spec.as_ref().unwrap()
 }
 
-fn reading(c: &Cluster) -> ReadBackup {
+pub fn reading(c: &Cluster) -> ReadBackup {
     match only_job(c).1.work {
         Some(backup_job::Work::Read(read)) => read,
         other => panic!("{other:?} reads no backup"),
@@ -37,7 +37,7 @@ fn complete(c: &mut Cluster, request: Kind) {
     assert_eq!(broken_references(&c.state), [""; 0]);
 }
 
-fn saved_spec(source: &mut BackupSource) -> &mut VmSpec {
+pub fn saved_spec(source: &mut BackupSource) -> &mut VmSpec {
     source.vm.as_mut().unwrap().spec.as_mut().unwrap()
 }
 
@@ -341,7 +341,7 @@ fn spec_from_a_repository_is_validated_like_a_new_vm() {
 }
 
 /// A cluster in which vm1 belongs to a team and has a backup.
-fn team_with_backup() -> (Cluster, String, BackupSource) {
+pub fn team_with_backup() -> (Cluster, String, BackupSource) {
     let (mut c, token) = with_team();
     c.ok(add_store(|_, _| ()));
     let source = backed_up(&mut c, "vm1");

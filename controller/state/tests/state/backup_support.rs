@@ -4,12 +4,14 @@ use drover_proto::v1::command::Kind;
 use drover_proto::v1::{
     AddBackupStoreRequest, AttachVmBackup, AttachVmBackupRequest, BackupCredentials, BackupDisk, BackupJob,
     BackupJobResult, BackupSource, BackupStatus, BackupStore, CreateVmBackupRequest, HostSpec, JobUpdate,
-    OperationRecord, ReportJobRequest, ReportVmRequest, RestoreVmBackup, RestoreVmBackupRequest, TakeBackup,
-    VmBackup, VmDevice, VmDeviceState, VmDevices, VmState, WatchDesiredRequest, backup_job, job,
+    OperationRecord, ProtectVmBackup, ProtectVmBackupRequest, PruneVmBackups, PruneVmBackupsRequest,
+    ReportJobRequest, ReportSnapshotRequest, ReportVmRequest, RestoreVmBackup, RestoreVmBackupRequest,
+    SnapshotUpdate, TakeBackup, VmBackup, VmDevice, VmDeviceState, VmDevices, VmState, WatchDesiredRequest,
+    backup_job, job,
 };
 use drover_proto::{ApiError, Code};
-use drover_state::levels::FEATURE_LEVEL;
-use drover_state::{HostView, State, backup_planner, host_of};
+use drover_state::levels::{BACKUP_HEALTH, FEATURE_LEVEL};
+use drover_state::{HostView, State, backup_planner, desired, host_of};
 
 use crate::common::*;
 use crate::recovery::formed_at_level;
@@ -18,12 +20,18 @@ use crate::volume_moves::with_both_pools;
 pub const MIB: u64 = 1 << 20;
 pub const KEY: &str = "0123456789abcdef0123456789abcdef0123456789abcdef0123456789abcdef";
 pub const SECRET: &str = "hunter2";
+/// The digest of the kernel `probe`, on hosts and in backups.
+pub const KERNEL_DIGEST: &str = "aaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaa";
 
 pub fn backup_host(name: &str) -> HostSpec {
-    HostSpec {
+    let mut spec = HostSpec {
         supports_backups: true,
+        supports_backup_options: true,
         ..with_both_pools(name)
-    }
+    };
+    let kernel = spec.images.iter_mut().find(|image| image.name == "probe");
+    kernel.unwrap().blake3 = KERNEL_DIGEST.into();
+    spec
 }
 
 /// Adds the store `far`.
@@ -55,7 +63,10 @@ pub fn empty_cluster(id: &str) -> Cluster {
 fn empty_cluster_at(id: &str, level: u32) -> Cluster {
     let mut c = formed_at_level(id, 1_000, level);
     for host in ["host1", "host2", "host3"] {
-        c.ok(Kind::RegisterHost(backup_host(host)));
+        c.ok(Kind::RegisterHost(HostSpec {
+            supports_backup_options: level >= BACKUP_HEALTH,
+            ..backup_host(host)
+        }));
     }
     c.ok(add_store(|_, _| ()));
     c
@@ -134,6 +145,7 @@ fn source_of(take: &TakeBackup) -> BackupSource {
     let disks = sizes.chain([(100, 4_096)]).map(|(slot, size_bytes)| BackupDisk {
         slot,
         size_bytes,
+        blake3: if slot == 100 { KERNEL_DIGEST } else { "" }.into(),
         ..BackupDisk::default()
     });
     BackupSource {
@@ -175,6 +187,21 @@ pub fn job_ended((host, job): &(String, BackupJob), failure: Option<Code>) -> Ki
 pub fn end_job(c: &mut Cluster, failure: Option<Code>) {
     let job = only_job(c);
     c.ok(job_ended(&job, failure));
+}
+
+/// Reports that the hosts have removed all replaced and abandoned contents. A restore ends only then.
+pub fn end_removals(c: &mut Cluster) {
+    let before = c.state.clone();
+    for host in before.hosts().flat_map(|host| &host.spec) {
+        for removal in desired(&before, &host.name).removals {
+            c.ok(Kind::ReportSnapshot(ReportSnapshotRequest {
+                host: host.name.clone(),
+                news: SnapshotUpdate::Removed.into(),
+                removal: Some(removal),
+                ..ReportSnapshotRequest::default()
+            }));
+        }
+    }
 }
 
 /// Takes a backup.
@@ -222,6 +249,28 @@ pub fn attach_backup(source: &BackupSource, to: &str) -> Kind {
         asked: Some(asked),
         source: Some(source.clone()),
         task: 0,
+    })
+}
+
+pub fn prune_backups(source: &BackupSource) -> Kind {
+    Kind::PruneVmBackups(PruneVmBackups {
+        asked: Some(PruneVmBackupsRequest {
+            vm: "vm1".into(),
+            ..PruneVmBackupsRequest::default()
+        }),
+        uuid: source.backup.clone().unwrap().uuid,
+        store: "far".into(),
+    })
+}
+
+pub fn protect_backup(source: &BackupSource) -> Kind {
+    Kind::ProtectVmBackup(ProtectVmBackup {
+        asked: Some(ProtectVmBackupRequest {
+            vm: "vm1".into(),
+            protected: true,
+            ..ProtectVmBackupRequest::default()
+        }),
+        backup: source.backup.clone(),
     })
 }
 

@@ -8,6 +8,7 @@ use drover_proto::v1::{
     RemoveBackupStoreRequest, RenameVmRequest, SetBackupPolicyRequest, StateSnapshot, VerifyVmBackups,
     VerifyVmBackupsRequest, backup_job,
 };
+use drover_state::levels::{BACKUP_HEALTH, BACKUPS};
 use drover_state::limits::{BACKUP_ATTEMPTS_MAX, BACKUP_RETRY_MS, OPERATIONS_ENDED_SCHEDULED_MAX};
 use drover_state::{State, rows_visited};
 use prost::Message;
@@ -18,7 +19,7 @@ use crate::operations::cancel;
 use crate::recovery::{formed, pieces};
 use crate::volume_moves::with_both_pools;
 
-const HOUR_MS: u64 = 3_600_000;
+pub const HOUR_MS: u64 = 3_600_000;
 
 pub fn set_policy(change: impl FnOnce(&mut BackupPolicy)) -> Kind {
     let mut policy = BackupPolicy {
@@ -51,13 +52,13 @@ pub fn next_run(c: &mut Cluster) -> Kind {
     })
 }
 
-fn begin_run(c: &mut Cluster) {
+pub fn begin_run(c: &mut Cluster) {
     let run = next_run(c);
     c.ok(run);
     plan_after(c, 0);
 }
 
-fn verification(c: &Cluster, vm: &str) -> Kind {
+pub fn verification(c: &Cluster, vm: &str) -> Kind {
     Kind::VerifyVmBackups(VerifyVmBackups {
         asked: Some(VerifyVmBackupsRequest {
             vm: vm.into(),
@@ -68,10 +69,19 @@ fn verification(c: &Cluster, vm: &str) -> Kind {
     })
 }
 
-fn maintenance_of(job: BackupJob) -> MaintainBackups {
+pub fn maintenance_of(job: BackupJob) -> MaintainBackups {
     match job.work {
         Some(backup_job::Work::Maintain(work)) => work,
         other => panic!("{other:?} is no maintenance"),
+    }
+}
+
+/// Gives the hosts agents that know no options of backup jobs, and so survey no backups.
+pub fn without_options(c: &mut Cluster, hosts: &[&str]) {
+    for host in hosts {
+        let mut spec = backup_host(host);
+        spec.supports_backup_options = false;
+        c.ok(Kind::RegisterHost(spec));
     }
 }
 
@@ -121,10 +131,15 @@ fn jobs_prefer_the_host_of_the_vm_and_then_a_host_with_its_pool() {
 
 #[test]
 fn restores_and_maintenance_that_keep_failing_are_tried_on_three_hosts() {
-    let mut ready = with_vm();
-    ready.ok(Kind::RegisterHost(backup_host("host4")));
-    let source = backed_up(&mut ready, "vm1");
-    for request in [verification(&ready, "vm1"), restore_as(&source, "vm2")] {
+    for (level, restores) in [(BACKUPS, false), (BACKUPS, true), (BACKUP_HEALTH, false)] {
+        let mut ready = with_vm_at(level);
+        without_options(&mut ready, &["host4"]);
+        let source = backed_up(&mut ready, "vm1");
+        let request = if restores {
+            restore_as(&source, "vm2")
+        } else {
+            verification(&ready, "vm1")
+        };
         for (code, expected) in [
             (Code::StoreUnreachable, vec![2, 2, 1]),
             (Code::StoreRefused, vec![1, 1, 1]),
@@ -309,6 +324,7 @@ fn a_host_with_an_older_agent_gets_no_job() {
 #[test]
 fn policy_run_backs_up_each_vm_once_and_yields_to_user_requests() {
     let mut c = empty_cluster("prod");
+    without_options(&mut c, &["host1", "host2", "host3"]);
     c.ok(add_store(|request, store| {
         (request.replace, store.concurrency) = (true, 2)
     }));
@@ -366,6 +382,7 @@ fn policy_run_command_cost_is_independent_of_cluster_size() {
 #[test]
 fn scheduled_backups_cannot_fill_the_operation_history() {
     let mut c = with_vm();
+    without_options(&mut c, &["host1", "host2", "host3"]);
     backed_up(&mut c, "vm1");
     c.ok(set_policy(|_| ()));
     for _ in 0..OPERATIONS_ENDED_SCHEDULED_MAX + 5 {
@@ -405,8 +422,8 @@ fn clock_step_back_preserves_time_since_the_last_policy_run() {
 }
 
 #[test]
-fn a_vm_is_overdue_after_two_runs_without_a_good_backup() {
-    let mut c = with_vm();
+fn a_vm_is_overdue_after_two_runs_without_a_good_backup_at_level_3() {
+    let mut c = with_vm_at(BACKUPS);
     c.ok(set_policy(|_| ()));
     for is_overdue in [false, true] {
         begin_run(&mut c);
@@ -419,8 +436,8 @@ fn a_vm_is_overdue_after_two_runs_without_a_good_backup() {
 }
 
 #[test]
-fn policy_prunes_and_verifies_daily_and_audits_periodically() {
-    let mut c = with_vm();
+fn policy_prunes_and_verifies_daily_and_audits_periodically_at_level_3() {
+    let mut c = with_vm_at(BACKUPS);
     c.ok(set_policy(|policy| {
         keep_three(policy);
         (policy.verify_days, policy.audit_days) = (2, 2);
@@ -516,7 +533,9 @@ fn nothing_is_pruned_in_an_append_only_store_or_for_a_deleted_vm() {
             c.ok(delete("vm1"));
             assert!(status(&c, "vm1").vm_deleted);
         }
-        assert_eq!(plan_after(&mut c, 0), 0);
+        assert_eq!(plan_after(&mut c, 24 * HOUR_MS), 1);
+        let survey = maintenance_of(only_job(&c).1);
+        assert!(survey.retention.is_empty() && survey.expire_through.is_empty() && !survey.prune);
     }
 }
 

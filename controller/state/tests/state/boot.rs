@@ -6,11 +6,12 @@ use drover_proto::v1::{
     BootDevice, BootMode, CreateVm, HostSpec, RaiseFeatureLevel, ResizeVolume, SnapshotUpdate, VmDisk,
     VmSpec, VmState,
 };
-use drover_state::levels::{FIRMWARE, level_of};
+use drover_state::levels::{BACKUP_HEALTH, FIRMWARE, level_of};
 use drover_state::placement::{Purpose, select_host};
 use drover_state::{check_image_unused, desired, host_of};
 
 use crate::adoption::{end, run_restore};
+use crate::backup_restore_options::exclude;
 use crate::common::*;
 
 const HOSTS: [&str; 3] = ["host1", "host2", "host3"];
@@ -414,6 +415,17 @@ fn iso_image_on_an_old_agent_gives_an_upgrade_hint() {
     });
     let fault = c.fault(new_vm(BootMode::Auto, |spec| spec.cdrom = "setup.iso".into()));
     assert!(fault.message.contains("upgrade the agent"), "{fault}");
+}
+
+#[test]
+fn uefi_variables_cannot_be_excluded_from_backups() {
+    let mut c = cluster();
+    c.ok(Kind::RaiseFeatureLevel(RaiseFeatureLevel {
+        level: BACKUP_HEALTH,
+    }));
+    c.ok(new_vm(BootMode::Uefi, |_| ()));
+    assert_eq!(c.refused(exclude("vm1-efivars", true)), Code::InvalidArgument);
+    c.ok(exclude("root", true));
 }
 
 #[test]

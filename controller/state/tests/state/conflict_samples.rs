@@ -6,7 +6,9 @@ use drover_state::access::hash_secret;
 use drover_state::levels::FEATURE_LEVEL;
 use drover_state::{State, drain_phase, occupies};
 
-use crate::backup_support::{MIB, add_store, attach_backup, back_up, backup_host, restore_as};
+use crate::backup_support::{
+    MIB, add_store, attach_backup, back_up, backup_host, protect_backup, prune_backups, restore_as,
+};
 use crate::backups::set_policy;
 use crate::common::*;
 use crate::disk_snapshots::take_disks;
@@ -28,7 +30,7 @@ pub const INTERNAL: &str = "\
     AdvanceMigration CommitHandover FinishMigration ForceOffVm EndSnapshotMove ReportSnapshot BeginRestore
     ReportVolume ExpireOperation RecordImage ReportImageRemoval NoteClusterBackup AdvanceBackupPolicy
     ScheduleBackup StartBackupTask ReportBackupJob EndBackupTask EndDrain FailOverVm PlaceVm GatherVolumes
-    DrainData";
+    DrainData NoteBackupStore AnnounceBackupProblems";
 /// Commands about controllers, certificates, lost hosts and cluster restores, none of which this cluster has.
 pub const ELSEWHERE: &str = "\
     AddController ForgetController SetAuthority RevokeCertificates RevokeController FenceHost ConfirmHostOff
@@ -208,6 +210,7 @@ fn of_volume(name: &'static str) -> Vec<Sample> {
         (Kind::CancelVolumeMove(message!(CancelVolumeMoveRequest, name: name)), Signals),
         (Kind::RenameVolume(message!(RenameVolumeRequest, name: name, new_name: "renamed")),
             holds(|state| state.volume("renamed").is_some())),
+        (Kind::SetVolumeBackup(message!(SetVolumeBackupRequest, name: name, excluded: true)), has(|volume| volume.backup_excluded)),
         (delete_volume(name), holds(move |state| state.volume(name).is_none())),
     ]
 }
@@ -242,6 +245,8 @@ let found = message!(PoolVolume, pool: "default", name: "found", files: [message
         (drop_snapshot("vm1", "a"), Succeeds),
         (restore_as(source, ""), Succeeds),
         (restore_as(source, "twin"), Succeeds),
+        (prune_backups(source), Succeeds),
+        (protect_backup(source), Succeeds),
         (Kind::VerifyVmBackups(message!(VerifyVmBackups, asked: message!(VerifyVmBackupsRequest, vm: "vm1"), uuid: &backup.uuid)), Succeeds),
         (Kind::DeleteVmBackup(message!(DeleteVmBackup, asked: message!(DeleteVmBackupRequest, vm: "vm1"), backup: backup)), Succeeds),
         (Kind::AdoptVolume(message!(AdoptVolume, asked: adoption, name: "found", found: found)),

@@ -14,6 +14,8 @@ const OLD_KEY: &str = "ssh-ed25519 AAAAC3NzaC1lZDI1NTE5AAAAIold";
 const NEW_KEY: &str = "ssh-ed25519 AAAAC3NzaC1lZDI1NTE5AAAAInew";
 const FORWARDS: &str =
     "port forwards are left out, see `ctl network forward add`: tcp/8443 of nat to port 443";
+const SAVED_KEYS: &str =
+    "the VM has the saved SSH keys; remove any that were withdrawn since, in the guest too";
 const PIN: &str = "left out, wholly or in part: pinned host";
 
 /// The stopped vm1 is pinned to host2, and has a backup and the snapshots `memory` and `disks`.
@@ -149,7 +151,7 @@ fn restore_of_a_deleted_vm_keeps_the_pin_only_if_the_host_is_suitable() {
     settle(&mut c);
     let (spec, notes) = restored(&c, restore_as(&source, ""));
     assert_eq!(spec.host, "host2");
-    assert_eq!(notes, [FORWARDS]);
+    assert_eq!(notes, [SAVED_KEYS, FORWARDS]);
 
     let mut with_rule = source.clone();
     let saved = with_rule.vm.as_mut().unwrap().spec.as_mut().unwrap();
@@ -164,7 +166,23 @@ fn restore_of_a_deleted_vm_keeps_the_pin_only_if_the_host_is_suitable() {
     c.ok(host_down("host2"));
     let (spec, notes) = restored(&c, restore_as(&source, ""));
     assert_eq!(spec.host, "");
-    assert_eq!(notes, [PIN, FORWARDS]);
+    assert_eq!(notes, [PIN, SAVED_KEYS, FORWARDS]);
+}
+
+#[test]
+fn deleted_vm_returns_with_its_last_labels() {
+    let (mut c, source) = copied(COPY_RULES);
+    c.ok(Kind::ChangeVm(
+        message!(ChangeVmRequest, vm: "vm1", set_labels: ["env=prod".to_owned()]),
+    ));
+    c.ok(delete("vm1"));
+    settle(&mut c);
+    let (spec, notes) = restored(&c, restore_as(&source, ""));
+    assert!(spec.labels.contains(&"env=prod".to_owned()));
+    assert_eq!(
+        notes[..2],
+        ["changed since the copy was taken, and kept: labels", SAVED_KEYS]
+    );
 }
 
 #[test]

@@ -148,6 +148,7 @@ fn kept_data_of_deleted_volume_can_be_adopted_once() {
     let listing = PoolListing {
         volumes: vec![found.clone()],
         foreign_images: Vec::new(),
+        loose_files: Vec::new(),
     };
     assert_eq!(c.refused(adopt("other", &found, false)), Code::VolumeInUse);
     let uuid = c.ok(forget("db", false)).volume.unwrap().uuid;

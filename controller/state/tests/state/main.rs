@@ -4,6 +4,8 @@
 
 mod access;
 mod adoption;
+mod backup_health;
+mod backup_restore_options;
 mod backup_restores;
 mod backup_support;
 mod backups;

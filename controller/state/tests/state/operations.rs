@@ -23,8 +23,8 @@ use drover_state::{
 };
 
 use crate::backup_support::{
-    add_store, attach_backup, back_up, backed_up, backup_jobs, empty_cluster, job_ended, plugged, restore_as,
-    restore_backup,
+    add_store, attach_backup, back_up, backed_up, backup_host, backup_jobs, empty_cluster, job_ended,
+    plugged, protect_backup, prune_backups, restore_as, restore_backup,
 };
 use crate::backups::{keep_three, next_run, set_policy};
 use crate::common::*;
@@ -43,10 +43,9 @@ const HOSTS: [&str; 3] = ["host1", "host2", "host3"];
 fn cluster() -> Cluster {
     let mut c = formed("prod", 1_000);
     for host in HOSTS {
-        let mut spec = with_both_pools(host);
+        let mut spec = backup_host(host);
         spec.supports_transfers = true;
         spec.supports_disk_snapshots = true;
-        spec.supports_backups = true;
         spec.images.extend((host == "host1").then(|| Image {
             name: "debian".into(),
             kind: "qcow2".into(),
@@ -382,6 +381,8 @@ pub fn cases(cluster: fn() -> Cluster) -> Vec<Case> {
         case("backup-maintenance", served_run, schedule(""), 0),
         case("backup-verification", vec![store()], verify, 0),
         case("backup-deletion", vec![store()], delete_backup, 0),
+        case("backup-pruning", vec![store()], prune_backups(&source), 0),
+        case("backup-protection", vec![store()], protect_backup(&source), 0),
         of_client("vm-import", 2, vec![]),
         of_client("vm-creation", 2, vec![]),
         of_client(

@@ -5,7 +5,9 @@ use drover_proto::v1::{Command, HostSpec, MigrationPhase, RaiseFeatureLevel, VmS
 use drover_state::levels::FEATURE_LEVEL;
 use drover_state::{Effect, HostView, Topic, apply, desired, grants, into_result, rows_visited};
 
+use crate::backup_support::{backed_up, with_vm};
 use crate::common::*;
+use crate::conflict_samples::message;
 use crate::firewall::{create_policy, set_tier, tier_policy};
 
 /// Hosts `h0`, `h1`, … with two VMs each, which have a volume and a NIC. Five hosts share a network.
@@ -138,6 +140,27 @@ fn firewall_changes_wake_only_the_affected_hosts() {
         assert!(
             !topics.contains(&group) && !topics.contains(&host("h0")),
             "{topics:?}"
+        );
+    }
+}
+
+#[test]
+fn backup_planner_wakes_for_labels_and_records_but_not_for_other_changes_of_a_vm() {
+    let mut c = with_vm();
+    let uuid = backed_up(&mut c, "vm1").backup.unwrap().uuid;
+    let damage = message!(SuspectedDamage, uuid: uuid, reason: message!(Reason, code: "backup_damaged"));
+    for (kind, wakes) in [
+        (set_tier("vm1", "db"), true),
+        (
+            Kind::NoteBackupStore(message!(NoteBackupStore, store: "far", suspected: [damage])),
+            true,
+        ),
+        (update("vm1", |change| change.priority = 1), false),
+    ] {
+        assert_eq!(
+            work(&mut c, kind.clone()).0.contains(&Topic::Backups),
+            wakes,
+            "{kind:?}"
         );
     }
 }

@@ -197,6 +197,13 @@ impl Agent for Guest {
         Err(Status::unimplemented("an agent of a released version"))
     }
 
+    async fn probe_backup_store(
+        &self,
+        _: Request<v1::ProbeBackupStoreRequest>,
+    ) -> Result<Response<v1::ProbeBackupStoreResponse>, Status> {
+        Err(Status::unimplemented("an agent of a released version"))
+    }
+
     async fn list_pool(&self, _: Request<v1::ListPoolRequest>) -> Result<Response<v1::PoolListing>, Status> {
         Err(Status::unimplemented("no pool"))
     }

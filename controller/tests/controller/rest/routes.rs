@@ -239,6 +239,7 @@ async fn storage_and_networks(program: &mut Program) {
     assert_eq!(stays["pool"], "default");
     let scan = program.read("GET /pools/{pool}/scan", &["default"]).await;
     assert_eq!(scan["entries"][0]["data"], "rbd:legacy");
+    assert_eq!(scan["loose_files"], json!(["disk.raw"]));
     let data = json!({"data": "rbd:legacy"});
     program.done("POST /pools/{pool}/adopt", &["default"], data).await;
     let name = json!({"name": "taken"});
@@ -521,10 +522,17 @@ async fn backups(program: &mut Program) {
     assert!(!refused.text.contains("hush"), "{refused:?}");
 
     let policy = json!({"store": "far", "times": ["02:00"], "keep": {"daily": 7}});
+    let mut zoneless = policy.clone();
+    zoneless["time_zone"] = json!("");
+    let refused = program
+        .call("POST /backup-policies/{policy}", &["far"], zoneless)
+        .await;
+    assert_eq!(refused.refusal(400).1, "time_zone");
     for (route, body) in [
         ("PATCH /backup-stores/{store}", json!({"concurrency": 2})),
         ("DELETE /backup-stores/{store}", Value::Null),
         ("POST /backup-stores/{store}/undelete", Value::Null),
+        ("POST /backup-stores/{store}/check?host=host1", Value::Null),
         ("POST /backup-policies/{policy}", policy),
         ("PATCH /backup-policies/{policy}", json!({"paused": true})),
         ("DELETE /backup-policies/{policy}", Value::Null),
@@ -540,6 +548,10 @@ async fn backups(program: &mut Program) {
     for (route, names, body) in [
         ("POST /vms/{vm}/backups", vm, Value::Null),
         ("POST /vms/{vm}/verify-backups", vm, Value::Null),
+        ("POST /vms/{vm}/prune-backups", vm, json!({"damaged": true})),
+        ("POST /vms/{vm}/backups/{backup}/protect", backup, Value::Null),
+        ("POST /vms/{vm}/backups/{backup}/unprotect", backup, Value::Null),
+        ("POST /volumes/{volume}/backup", vm, json!({"excluded": true})),
         ("DELETE /vms/{vm}/backups/{backup}", backup, Value::Null),
         ("POST /vms/{vm}/backups/{backup}/restore", backup, Value::Null),
         (

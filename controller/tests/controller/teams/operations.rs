@@ -61,6 +61,7 @@ impl Tour {
             SetQuota DeleteQuota
             CreateFirewallPolicy SetFirewallPolicy DeleteFirewallPolicy
             AddBackupStore RemoveBackupStore UndeleteBackupStore DeleteVmBackup
+            CheckBackupStore PruneVmBackups ProtectVmBackup SetVolumeBackup
             ListBackupPolicies SetBackupPolicy DeleteBackupPolicy
             ListUsers CreateUser ChangeUser DeleteUser LogIn ListAudit CreateJoinToken
         }

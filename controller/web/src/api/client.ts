@@ -18,6 +18,8 @@ import {
 import type { CopyProgress, Page } from "./types";
 
 const READ_TIMEOUT_MS = 15_000;
+/** The leader reads the backup stores for up to 50 s before it answers. */
+const STORES_TIMEOUT_MS = 60_000;
 /** How long a change is retried: long enough for a leader election, as in `ctl`. */
 const PATIENCE_MS = 20_000;
 
@@ -157,7 +159,7 @@ function addressOf(route: string, { path, query }: Untyped): string {
 }
 
 function get<T>(route: string, options: Untyped = {}): Promise<Answer<T>> {
-  const timeout = AbortSignal.timeout(READ_TIMEOUT_MS);
+  const timeout = AbortSignal.timeout(route === "/backups" ? STORES_TIMEOUT_MS : READ_TIMEOUT_MS);
   const signal = options.signal ? AbortSignal.any([options.signal, timeout]) : timeout;
   return exchange(addressOf(route, options), { signal });
 }

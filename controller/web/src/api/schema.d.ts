@@ -117,8 +117,8 @@ export interface paths {
         put?: never;
         /**
          * Add a backup store
-         * @description The request is refused if the leader cannot open the store with the credentials and the recovery key. Save the key
-         *     first: no request returns it, and without it the backups are lost with the cluster.
+         * @description The leader tests the store, and refuses credentials, a recovery key or settings that do not work. Save the key first: no
+         *     request returns it, and without it the backups are lost with the cluster.
          */
         post: operations["add_backup_store"];
         /**
@@ -130,6 +130,29 @@ export interface paths {
         head?: never;
         /** Change the settings or the credentials of a backup store */
         patch: operations["change_backup_store"];
+        trace?: never;
+    };
+    "/api/v1/backup-stores/{store}/check": {
+        parameters: {
+            query?: never;
+            header?: never;
+            path: {
+                /** @description Name of the backup store */
+                store: string;
+            };
+            cookie?: never;
+        };
+        get?: never;
+        put?: never;
+        /**
+         * Test a backup store from the leader or from one host
+         * @description The test uses files of its own, and changes no backup. It can take 50 seconds.
+         */
+        post: operations["check_backup_store"];
+        delete?: never;
+        options?: never;
+        head?: never;
+        patch?: never;
         trace?: never;
     };
     "/api/v1/backup-stores/{store}/undelete": {
@@ -165,6 +188,7 @@ export interface paths {
         /**
          * List the backups that the stores contain
          * @description The list includes deleted VMs and those of other clusters. The request reads the stores, so it can be slow.
+         *     Repeat it while `incomplete` is true.
          */
         get: operations["list_vm_backups"];
         put?: never;
@@ -1811,6 +1835,31 @@ export interface paths {
         patch?: never;
         trace?: never;
     };
+    "/api/v1/vms/{vm}/backups/{backup}/protect": {
+        parameters: {
+            query?: never;
+            header?: never;
+            path: {
+                /** @description Name of the VM */
+                vm: string;
+                /** @description ID of the backup */
+                backup: string;
+            };
+            cookie?: never;
+        };
+        get?: never;
+        put?: never;
+        /**
+         * Protect a backup from retention, expiry and deletion
+         * @description The VM may also be named by its UUID, and the backup may be `latest`.
+         */
+        post: operations["protect_vm_backup"];
+        delete?: never;
+        options?: never;
+        head?: never;
+        patch?: never;
+        trace?: never;
+    };
     "/api/v1/vms/{vm}/backups/{backup}/restore": {
         parameters: {
             query?: never;
@@ -1831,6 +1880,31 @@ export interface paths {
          *     A failure changes nothing. The VM may also be named by its UUID, and the backup may be `latest`.
          */
         post: operations["restore_vm_backup"];
+        delete?: never;
+        options?: never;
+        head?: never;
+        patch?: never;
+        trace?: never;
+    };
+    "/api/v1/vms/{vm}/backups/{backup}/unprotect": {
+        parameters: {
+            query?: never;
+            header?: never;
+            path: {
+                /** @description Name of the VM */
+                vm: string;
+                /** @description ID of the backup */
+                backup: string;
+            };
+            cookie?: never;
+        };
+        get?: never;
+        put?: never;
+        /**
+         * End the protection of a backup
+         * @description The VM may also be named by its UUID, and the backup may be `latest`.
+         */
+        post: operations["unprotect_vm_backup"];
         delete?: never;
         options?: never;
         head?: never;
@@ -2158,6 +2232,29 @@ export interface paths {
         patch?: never;
         trace?: never;
     };
+    "/api/v1/vms/{vm}/prune-backups": {
+        parameters: {
+            query?: never;
+            header?: never;
+            path: {
+                /** @description Name of the VM */
+                vm: string;
+            };
+            cookie?: never;
+        };
+        get?: never;
+        put?: never;
+        /**
+         * Delete the backups of a VM that its policies no longer keep, and free their space
+         * @description The VM may also be named by its UUID.
+         */
+        post: operations["prune_vm_backups"];
+        delete?: never;
+        options?: never;
+        head?: never;
+        patch?: never;
+        trace?: never;
+    };
     "/api/v1/vms/{vm}/rename": {
         parameters: {
             query?: never;
@@ -2448,6 +2545,26 @@ export interface paths {
          *     `requested_size_bytes`, which becomes null when the resize ends. If the resize fails, `resize_failure` says why.
          */
         patch: operations["resize_volume"];
+        trace?: never;
+    };
+    "/api/v1/volumes/{volume}/backup": {
+        parameters: {
+            query?: never;
+            header?: never;
+            path: {
+                /** @description Name of the volume */
+                volume: string;
+            };
+            cookie?: never;
+        };
+        get?: never;
+        put?: never;
+        /** Exclude a volume from backups, or include it again */
+        post: operations["set_volume_backup"];
+        delete?: never;
+        options?: never;
+        head?: never;
+        patch?: never;
         trace?: never;
     };
     "/api/v1/volumes/{volume}/content": {
@@ -2749,6 +2866,18 @@ export interface components {
              */
             verify_days: number | null;
         };
+        /** @description A problem with the backups of a VM. */
+        BackupProblemView: {
+            /**
+             * @description Kind of the problem: `damaged`, `missing`, `store-failed`, `failed`, `overdue`, `unscheduled`, `degraded` or
+             *     `maintenance-failed`. Later versions may add kinds.
+             */
+            kind: string;
+            /** @description Name of the policy concerned; null if there is none. */
+            policy: string | null;
+            /** @description Cause of the problem. */
+            reason: components["schemas"]["ReasonView"];
+        };
         /** @description The backups to keep of each VM. An absent count is 0, and periods without a backup do not count. */
         BackupRetention: {
             /**
@@ -2817,6 +2946,13 @@ export interface components {
         };
         /** @description What the cluster knows about the backups of one VM in one store. */
         BackupStatusView: {
+            /** @description Names of the VM's volumes that are excluded from backups. */
+            excluded: string[];
+            /**
+             * Format: int64
+             * @description Time at which the backups of the deleted VM expire, in Unix milliseconds; null for never.
+             */
+            expires_ms: number | null;
             /**
              * Format: int64
              * @description Time of that failure, in Unix milliseconds; null without one.
@@ -2831,8 +2967,11 @@ export interface components {
             overdue: boolean;
             /** @description Names of the store's policies that select the VM. */
             policies: string[];
+            /** @description All known problems, the worst first. */
+            problems: components["schemas"]["BackupProblemView"][];
             /** @description Name of the store; null if the VM has no backup and no policy. */
             store: string | null;
+            usage: components["schemas"]["BackupUsageView"] | null;
             /** @description UUID of the VM. */
             uuid: string;
             /**
@@ -2847,7 +2986,7 @@ export interface components {
         };
         /** @description The credentials for the server of a backup store. */
         BackupStoreCredentials: {
-            /** @description Region of the S3 bucket. Default: `us-east-1`. */
+            /** @description Region of the S3 bucket. Default: the store's current region, or else `us-east-1`. */
             region?: string | null;
             /** @description Secret key or password. */
             secret: string;
@@ -2878,11 +3017,25 @@ export interface components {
             credentials?: components["schemas"]["BackupStoreCredentials"] | null;
             /**
              * Format: int32
+             * @description Days for which backups are kept after their VM was deleted in this cluster. Default, or 0: they never expire.
+             */
+            expire_deleted_days?: number | null;
+            /** @description Refuse a URL that has no store yet, instead of creating one. Applies only to this request. Default: false. */
+            must_exist?: boolean | null;
+            /**
+             * Format: int32
              * @description Days for which S3 Object Lock protects the files of each kept backup. Default, or 0: no lock.
              */
             object_lock_days?: number | null;
+            /** @description Whether the cluster writes nothing to the store, and only lists, verifies and restores. Default: false. */
+            read_only?: boolean | null;
             /** @description Recovery key: 64 random hexadecimal digits. Required for a new store. Answers never include it. */
             recovery_key?: string | null;
+            /**
+             * Format: int64
+             * @description Bandwidth limit of all jobs but restores together, in KiB/s. Default, or 0: none.
+             */
+            total_bandwidth_kib_s?: number | null;
             /** @description An absolute path, `s3:https://HOST/BUCKET/PREFIX` or `rest:https://HOST/PREFIX`. Required for a new store. */
             url?: string | null;
         };
@@ -2918,6 +3071,12 @@ export interface components {
              * @description Time at which the store was added, in Unix milliseconds; null for a team.
              */
             created_ms: number | null;
+            /**
+             * Format: int32
+             * @description Days for which the backups of a deleted VM are kept; null if they never expire.
+             */
+            expire_deleted_days: number | null;
+            failure: components["schemas"]["ReasonView"] | null;
             /** @description Fingerprint of the recovery key; null for a team. */
             key_id: string | null;
             /** @description Name of the store. */
@@ -2927,8 +3086,31 @@ export interface components {
              * @description Days for which S3 Object Lock protects the files of each kept backup; null without a lock.
              */
             object_lock_days: number | null;
+            /** @description Whether the cluster writes nothing to the store. */
+            read_only: boolean;
+            /**
+             * Format: int64
+             * @description Bandwidth limit of all jobs but restores together, in KiB/s; null if there is none.
+             */
+            total_bandwidth_kib_s: number | null;
             /** @description Folder or URL of the store; null for a team, which sees only the name. */
             url: string | null;
+            usage: components["schemas"]["BackupUsageView"] | null;
+            /** @description Limits that the test of the store has found. Empty except in the answer to adding or changing the store. */
+            warnings: components["schemas"]["ReasonView"][];
+        };
+        /** @description The space that backups take in a store. */
+        BackupUsageView: {
+            /**
+             * Format: int64
+             * @description Size of the files, in bytes.
+             */
+            stored_bytes: number;
+            /**
+             * Format: int64
+             * @description Part of that size which no backup needed after the last pruning, in bytes.
+             */
+            unused_bytes: number;
         };
         /** @description A migration that balancing would perform. */
         BalanceMoveView: {
@@ -5818,6 +6000,8 @@ export interface components {
             entries: components["schemas"]["PoolEntryView"][];
             /** @description Name of the host that has listed the pool. */
             host: string;
+            /** @description Names of up to 100 entries of the pool's folder that Drover has not created. */
+            loose_files: string[];
         };
         /** @description The status of a pool as reported by one host. */
         PoolView: {
@@ -6620,6 +6804,8 @@ export interface components {
          *     }
          */
         VmBackupAttachment: {
+            /** @description Write zeros for the unreadable parts of disks, instead of failing. The operation's notes list the ranges. */
+            allow_damage?: boolean;
             /** @description Pool of the new volumes. Default: the pool of the first disk of `to`, or else the default pool. */
             pool?: string | null;
             /** @description Name of the store. Default: any store that has the backup. */
@@ -6633,8 +6819,24 @@ export interface components {
         VmBackupListView: {
             /** @description Backups, newest first. */
             backups: components["schemas"]["VmBackupView"][];
-            /** @description Reasons why stores, repositories or backups could not be read. The list is complete if there are none. */
+            /** @description Whether the time was not enough. The same request continues, and returns these backups too. */
+            incomplete: boolean;
+            /** @description Notes about other VMs that had the requested name, and have backups. */
+            notes: components["schemas"]["ReasonView"][];
+            /** @description Reasons why stores, repositories or backups are unreadable or missing. The list is complete if there are none. */
             problems: components["schemas"]["ReasonView"][];
+        };
+        /** @description The options of changing the protection of a backup. */
+        VmBackupProtection: {
+            /** @description Name of the store. Default: any store that has the backup. */
+            store?: string | null;
+        };
+        /** @description The options of pruning the backups of a VM. */
+        VmBackupPruning: {
+            /** @description Also delete the damaged backups that are not protected, and forget the missing ones. */
+            damaged?: boolean;
+            /** @description Name of the store. Default: the only store. */
+            store?: string | null;
         };
         /**
          * @description The options of restoring a backup of a VM.
@@ -6644,6 +6846,8 @@ export interface components {
          *     }
          */
         VmBackupRestoration: {
+            /** @description Write zeros for the unreadable parts of disks, instead of failing. The operation's notes list the ranges. */
+            allow_damage?: boolean;
             /** @description With `name`: keep the UUID, MAC addresses and cloud-init identity. The original VM must be gone. */
             keep_identity?: boolean;
             /** @description Name of a new VM with a new identity. If absent, the original VM is restored. */
@@ -6656,6 +6860,8 @@ export interface components {
             pool?: string | null;
             /** @description Name of the store. Default: any store that has the backup. */
             store?: string | null;
+            /** @description Without `name`: replace only these volumes of the stopped VM, and no setting. Default: the whole VM. */
+            volumes?: string[];
         };
         /** @description One complete backup of a VM. */
         VmBackupView: {
@@ -6671,8 +6877,11 @@ export interface components {
             bytes_stored: number;
             /** @description State of the guest's file systems in the backup. */
             consistency: components["schemas"]["BackupConsistency"];
+            damage: components["schemas"]["ReasonView"] | null;
             /** @description Disks of the backup, including the kernel and the initrd. */
             disks: components["schemas"]["BackupDiskView"][];
+            /** @description Names of the VM's volumes that were excluded from the backup. */
+            excluded: string[];
             /**
              * Format: int32
              * @description Number of the backup's repository, which is the folder `vms/UUID/GENERATION` of the store.
@@ -6684,6 +6893,8 @@ export interface components {
             labels: string[];
             /** @description Name of the policy that took the backup; null if a user asked for it. */
             policy: string | null;
+            /** @description Whether the backup is protected from retention, expiry and deletion. */
+            protected: boolean;
             /** @description Name of the store. */
             store: string;
             /**
@@ -6695,6 +6906,8 @@ export interface components {
             uuid: string;
             /** @description Name of the VM at the time of the backup. */
             vm: string;
+            /** @description Reasons why the backup is weaker than was asked for, such as a failed freeze. */
+            warnings: components["schemas"]["ReasonView"][];
         };
         /**
          * @description Changes to a VM. Absent fields stay unchanged.
@@ -6907,6 +7120,11 @@ export interface components {
             /** @description Version number, such as `0.1.0`. */
             version: string;
         };
+        /** @description The backup setting of a volume. */
+        VolumeBackupSetting: {
+            /** @description Whether backups of VMs leave the volume out. */
+            excluded: boolean;
+        };
         /** @description Changes to a volume. */
         VolumeChange: {
             /**
@@ -6937,6 +7155,8 @@ export interface components {
         VolumeState: "ready" | "filling" | "failed";
         /** @description A volume: disk data that outlives the VMs that use it. */
         VolumeView: {
+            /** @description Whether backups of VMs leave the volume out. */
+            backup_excluded: boolean;
             /**
              * Format: int64
              * @description Number in the name of the volume's file, `data-N.raw`; a restore or a move changes it. Null if the file is `data.raw`.
@@ -7401,6 +7621,38 @@ export interface operations {
                 };
                 content: {
                     "application/json": components["schemas"]["BackupStoreView"];
+                };
+            };
+            default: components["responses"]["Refusal"];
+        };
+    };
+    check_backup_store: {
+        parameters: {
+            query?: {
+                /** @description Name of the host that runs the test. Default: the leading controller runs it. */
+                host?: string;
+            };
+            header?: {
+                /** @description Client-chosen ID of this change, at most 120 characters. A retry with the same ID changes nothing and returns the first answer. */
+                "Idempotency-Key"?: components["parameters"]["IdempotencyKey"];
+                /** @description ETag from an earlier answer, or a list of them. The change is refused with status 412 if the object's configuration has changed since. */
+                "If-Match"?: components["parameters"]["IfMatch"];
+            };
+            path: {
+                /** @description Name of the backup store */
+                store: string;
+            };
+            cookie?: never;
+        };
+        requestBody?: never;
+        responses: {
+            /** @description Success */
+            200: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": components["schemas"]["HostChecksView"];
                 };
             };
             default: components["responses"]["Refusal"];
@@ -10519,6 +10771,41 @@ export interface operations {
             default: components["responses"]["Refusal"];
         };
     };
+    protect_vm_backup: {
+        parameters: {
+            query?: never;
+            header?: {
+                /** @description Client-chosen ID of this change, at most 120 characters. A retry with the same ID changes nothing and returns the first answer. */
+                "Idempotency-Key"?: components["parameters"]["IdempotencyKey"];
+                /** @description ETag from an earlier answer, or a list of them. The change is refused with status 412 if the object's configuration has changed since. */
+                "If-Match"?: components["parameters"]["IfMatch"];
+            };
+            path: {
+                /** @description Name of the VM */
+                vm: string;
+                /** @description ID of the backup */
+                backup: string;
+            };
+            cookie?: never;
+        };
+        requestBody?: {
+            content: {
+                "application/json": components["schemas"]["VmBackupProtection"] | null;
+            };
+        };
+        responses: {
+            /** @description Success */
+            200: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": components["schemas"]["OperationView"];
+                };
+            };
+            default: components["responses"]["Refusal"];
+        };
+    };
     restore_vm_backup: {
         parameters: {
             query?: never;
@@ -10539,6 +10826,41 @@ export interface operations {
         requestBody?: {
             content: {
                 "application/json": components["schemas"]["VmBackupRestoration"] | null;
+            };
+        };
+        responses: {
+            /** @description Success */
+            200: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": components["schemas"]["OperationView"];
+                };
+            };
+            default: components["responses"]["Refusal"];
+        };
+    };
+    unprotect_vm_backup: {
+        parameters: {
+            query?: never;
+            header?: {
+                /** @description Client-chosen ID of this change, at most 120 characters. A retry with the same ID changes nothing and returns the first answer. */
+                "Idempotency-Key"?: components["parameters"]["IdempotencyKey"];
+                /** @description ETag from an earlier answer, or a list of them. The change is refused with status 412 if the object's configuration has changed since. */
+                "If-Match"?: components["parameters"]["IfMatch"];
+            };
+            path: {
+                /** @description Name of the VM */
+                vm: string;
+                /** @description ID of the backup */
+                backup: string;
+            };
+            cookie?: never;
+        };
+        requestBody?: {
+            content: {
+                "application/json": components["schemas"]["VmBackupProtection"] | null;
             };
         };
         responses: {
@@ -10997,6 +11319,39 @@ export interface operations {
                     [name: string]: unknown;
                 };
                 content?: never;
+            };
+            default: components["responses"]["Refusal"];
+        };
+    };
+    prune_vm_backups: {
+        parameters: {
+            query?: never;
+            header?: {
+                /** @description Client-chosen ID of this change, at most 120 characters. A retry with the same ID changes nothing and returns the first answer. */
+                "Idempotency-Key"?: components["parameters"]["IdempotencyKey"];
+                /** @description ETag from an earlier answer, or a list of them. The change is refused with status 412 if the object's configuration has changed since. */
+                "If-Match"?: components["parameters"]["IfMatch"];
+            };
+            path: {
+                /** @description Name of the VM */
+                vm: string;
+            };
+            cookie?: never;
+        };
+        requestBody?: {
+            content: {
+                "application/json": components["schemas"]["VmBackupPruning"] | null;
+            };
+        };
+        responses: {
+            /** @description Success */
+            200: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": components["schemas"]["OperationView"];
+                };
             };
             default: components["responses"]["Refusal"];
         };
@@ -11472,6 +11827,39 @@ export interface operations {
                 headers: {
                     /** @description Revision, for `If-Match` */
                     ETag?: string;
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": components["schemas"]["VolumeView"];
+                };
+            };
+            default: components["responses"]["Refusal"];
+        };
+    };
+    set_volume_backup: {
+        parameters: {
+            query?: never;
+            header?: {
+                /** @description Client-chosen ID of this change, at most 120 characters. A retry with the same ID changes nothing and returns the first answer. */
+                "Idempotency-Key"?: components["parameters"]["IdempotencyKey"];
+                /** @description ETag from an earlier answer, or a list of them. The change is refused with status 412 if the object's configuration has changed since. */
+                "If-Match"?: components["parameters"]["IfMatch"];
+            };
+            path: {
+                /** @description Name of the volume */
+                volume: string;
+            };
+            cookie?: never;
+        };
+        requestBody: {
+            content: {
+                "application/json": components["schemas"]["VolumeBackupSetting"];
+            };
+        };
+        responses: {
+            /** @description Success */
+            200: {
+                headers: {
                     [name: string]: unknown;
                 };
                 content: {

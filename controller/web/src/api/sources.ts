@@ -171,6 +171,9 @@ export const backupPolicies: Source<BackupPolicy[]> = list(
 export const backupStatusOf = (vm: string): Source<BackupStatus[]> =>
   list("/backup-status", { query: { vm } }, ["operation/"], 5000);
 
+/** Polled rarely, because it has a row for each VM. */
+export const backupStatuses: Source<BackupStatus[]> = list("/backup-status", {}, ["backup-store/"], 60_000);
+
 /** Backups of `vm`, or each VM's newest if null. Queries the stores, so only `touch("backups/")` refreshes early. */
 export const storedBackups = (vm: string | null): Source<VmBackupList> =>
   one("/backups", { query: { vm } }, ["backups/"], 300_000);

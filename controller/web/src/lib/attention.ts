@@ -1,6 +1,7 @@
 // Problems that need attention, most severe first. Hosts or VMs with the same cause share an entry.
 
-import type { Cluster, Host, Page, Vm, VmState } from "../api/types";
+import type { BackupStatus, BackupStore, Cluster, Host, Page, Vm, VmState } from "../api/types";
+import { problemsOf, problemState } from "./backups";
 import { bytes, counted, percent, span } from "./format";
 import { at, withQuery } from "./path";
 
@@ -313,6 +314,33 @@ export function ofVms(state: VmState, { items, next_page }: Page<Vm>): Matter[] 
     });
   }
   return matters;
+}
+
+/** One entry for each store that has failed, and one for each other kind of problem. */
+export function ofBackups(stores: readonly BackupStore[], statuses: readonly BackupStatus[]): Matter[] {
+  const ofStores = stores.flatMap(({ name, failure }): Matter[] => {
+    const title = `Backup store ${name} cannot be opened`;
+    return failure ? [{ tone: "bad", title, detail: failure.message, href: "/backups/stores" }] : [];
+  });
+  const problems = statuses
+    .flatMap((status) =>
+      problemsOf(status).map((problem) => ({ ...problem, vm: status.vm, uuid: status.uuid })),
+    )
+    .filter(({ kind }) => kind !== "store-failed" || ofStores.length === 0);
+  const ofKinds = grouped(problems, ({ kind }) => kind).map((group): Matter => {
+    const [{ kind, reason, vm, uuid }] = group;
+    const { tone, word } = problemState(kind);
+    const names = grouped(group, (problem) => problem.uuid).map(([first]) => first.vm);
+    return names.length === 1
+      ? { tone, title: `Backups of ${vm}: ${word}`, detail: reason.message, href: at`/backups/vms/${uuid}` }
+      : {
+          tone,
+          title: `Backups of ${names.length} VMs: ${word}`,
+          detail: named(names, null),
+          href: "/backups",
+        };
+  });
+  return [...ofStores, ...ofKinds];
 }
 
 type Group<T> = [T, ...T[]];

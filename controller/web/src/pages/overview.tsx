@@ -4,9 +4,9 @@ import "./overview.css";
 
 import { type Live, readAhead, useLive } from "../api/live";
 import { forbidden, labelsOfNewVm } from "../api/session";
-import { cluster, hosts, vmsInState } from "../api/sources";
+import { backupStatuses, backupStores, cluster, hosts, vmsInState } from "../api/sources";
 import type { Cluster, Host } from "../api/types";
-import { type Matter, ofCluster, ofHosts, ofVms, worstFirst } from "../lib/attention";
+import { type Matter, ofBackups, ofCluster, ofHosts, ofVms, worstFirst } from "../lib/attention";
 import { now } from "../lib/clock";
 import { count, counted, mib } from "../lib/format";
 import { addresses } from "../lib/links";
@@ -23,7 +23,7 @@ const TROUBLED = ["failed", "unknown", "pending"] as const;
 
 /** Prefetches the overview's data without waiting for the session check. */
 export function readOverviewAhead(): void {
-  for (const source of [cluster, hosts, ...TROUBLED.map(vmsInState)]) readAhead(source);
+  for (const source of [cluster, hosts, backupStores, ...TROUBLED.map(vmsInState)]) readAhead(source);
 }
 
 export function OverviewPage() {
@@ -58,7 +58,10 @@ function Attention({ clusterNow, hostsNow }: { clusterNow: Live<Cluster>; hostsN
     unknown: useLive(vmsInState("unknown")),
     pending: useLive(vmsInState("pending")),
   };
-  const all = [clusterNow, hostsNow, ...Object.values(vms)];
+  const stores = useLive(backupStores);
+  const hasStores = (stores.value ?? []).length > 0;
+  const statuses = useLive(hasStores ? backupStatuses : null);
+  const all = [clusterNow, hostsNow, ...Object.values(vms), stores, ...(hasStores ? [statuses] : [])];
   const error = all.find((live) => live.error)?.error;
   const matters = worstFirst([
     ...(clusterNow.value ? ofCluster(clusterNow.value, now.value) : []),
@@ -67,6 +70,7 @@ function Attention({ clusterNow, hostsNow }: { clusterNow: Live<Cluster>; hostsN
       const { value } = vms[state];
       return value ? ofVms(state, value) : [];
     }),
+    ...ofBackups(stores.value ?? [], statuses.value ?? []),
   ]);
   const isKnown = all.every(({ value }) => value !== null);
   return (

@@ -15,6 +15,12 @@ export const backupStore: BackupStore = {
   cluster_backup_minutes: 60,
   cluster_backup_ms: now - 600_000,
   cluster_backup_failure: null,
+  read_only: false,
+  expire_deleted_days: null,
+  total_bandwidth_kib_s: null,
+  failure: null,
+  usage: { stored_bytes: 3 * 2 ** 30, unused_bytes: 0 },
+  warnings: [],
   key_id: "5b0e11aa",
   created_ms: now - 86_400_000,
 };
@@ -47,10 +53,14 @@ export const vmBackup: VmBackup = {
   time_ms: now - 3_600_000,
   policy: "nightly",
   consistency: "quiesced",
-  disks: [],
+  disks: [{ slot: 1, name: "shop-data", size_bytes: 2 ** 30, full_read: null, untracked_blocks: 0 }],
   bytes_read: 2 ** 28,
   bytes_stored: 2 ** 27,
   generation: 1,
+  warnings: [],
+  excluded: [],
+  protected: false,
+  damage: null,
 };
 
 const unprotected: BackupStatus = {
@@ -66,6 +76,10 @@ const unprotected: BackupStatus = {
   operation: null,
   vm_deleted: false,
   overdue: false,
+  problems: [],
+  usage: null,
+  expires_ms: null,
+  excluded: [],
 };
 
 export const backupStatuses: BackupStatus[] = [

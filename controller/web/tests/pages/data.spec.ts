@@ -9,6 +9,7 @@ import { click, onChange, submit } from "./steps";
 const stopped = vm("web", { state: "stopped", wanted_running: false });
 
 const scan: PoolScan = {
+  loose_files: [],
   host: "host1",
   entries: [
     {

@@ -635,6 +635,7 @@ export function volume(name: string, changes: Partial<Volume> = {}): Volume {
     pool_size_bytes: null,
     pool_free_bytes: null,
     read_only: false,
+    backup_excluded: false,
     used: true,
     kept_for: [],
     vms: [],
@@ -1006,7 +1007,12 @@ export async function serve(
       const asked = url.searchParams.get("vm") ?? firewallStatus.vm;
       await answer(route, list(asked === firewallStatus.vm ? [firewallStatus] : []));
     } else if (path === "/backups") {
-      await answer(route, { backups: ofVm([vmBackup], url.searchParams.get("vm")), problems: [] });
+      await answer(route, {
+        backups: ofVm([vmBackup], url.searchParams.get("vm")),
+        problems: [],
+        notes: [],
+        incomplete: false,
+      });
     } else if (path === "/operations") {
       const [subject, active] = ["subject", "active"].map((key) => url.searchParams.get(key));
       const found = recorded.filter(

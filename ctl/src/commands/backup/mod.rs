@@ -2,8 +2,10 @@
 //!
 //! The cluster does the work as operations, so Ctrl-C and a timeout only stop waiting.
 
+mod ca_file;
 mod credentials;
 mod policy;
+mod prune;
 pub mod recovery_key;
 mod restore;
 pub mod status;
@@ -14,11 +16,12 @@ mod work;
 use clap::{Args, Subcommand};
 use drover_proto::{rpc, v1};
 use drover_views::units::bytes;
-use drover_views::{FreezePolicy, VmBackupView};
+use drover_views::{FreezePolicy, VmBackupView, VolumeView};
 
 use self::work::{BackupName, Work, WorkArgs, parse_backup_name};
 use crate::commands::Session;
 use crate::failure::Result;
+use crate::output::Output;
 
 /// `ctl backup …`
 #[derive(Debug, Args)]
@@ -49,7 +52,7 @@ enum BackupCommand {
         #[arg(long)]
         store: Option<String>,
     },
-    /// Show each VM's last good backup, and the VMs that have none
+    /// Show each VM's last good backup, and what is wrong with its backups
     Status {
         /// Only the VM with this name or UUID
         vm: Option<String>,
@@ -67,13 +70,32 @@ enum BackupCommand {
     Attach(restore::AttachArgs),
     /// Delete a backup and free its space
     #[command(alias = "rm")]
-    Delete {
-        /// The backup, e.g. web@1a2b3c4d
-        #[arg(value_parser = parse_backup_name, value_name = "VM@ID")]
-        backup: BackupName,
-        #[command(flatten)]
-        work: WorkArgs,
+    Delete(OneBackupArgs),
+    /// Delete the backups that the policies no longer keep, and free unused space
+    Prune(prune::PruneArgs),
+    /// Protect a backup from retention, expiry and deletion
+    Protect(OneBackupArgs),
+    /// End the protection of a backup
+    Unprotect(OneBackupArgs),
+    /// Leave a volume out of future backups
+    Exclude {
+        /// Name of the volume
+        volume: String,
     },
+    /// Back up an excluded volume again
+    Include {
+        /// Name of the volume
+        volume: String,
+    },
+}
+
+#[derive(Debug, Args)]
+struct OneBackupArgs {
+    /// The backup, e.g. web@1a2b3c4d
+    #[arg(value_parser = parse_backup_name, value_name = "VM@ID")]
+    backup: BackupName,
+    #[command(flatten)]
+    work: WorkArgs,
 }
 
 #[derive(Debug, Args)]
@@ -98,22 +120,26 @@ pub async fn run(session: &Session, args: BackupArgs) -> Result<()> {
         BackupCommand::Create(args) => create(session, args).await,
         BackupCommand::List { vm, store } => {
             let backups = work::list(session, vm.unwrap_or_default(), store.unwrap_or_default()).await?;
-            session.out.list(&backups)
+            session.out.list(&backups)?;
+            for backup in &backups {
+                if let Some(damage) = &backup.damage {
+                    session
+                        .out
+                        .note(&format!("{}@{}: {}", backup.vm, backup.id, damage.line()));
+                }
+            }
+            Ok(())
         }
         BackupCommand::Status { vm } => status::show(session, vm.unwrap_or_default()).await,
-        BackupCommand::Verify { vm, work } => {
-            let done = format!("the backups of {vm} are intact");
-            let request = v1::VerifyVmBackupsRequest {
-                request_id: String::new(),
-                vm,
-                store: work.store(),
-            };
-            let started = Work::start::<rpc::VerifyVmBackups>(session, request, &work).await?;
-            started.report(&done).await
-        }
+        BackupCommand::Verify { vm, work } => verify(session, &vm, &work).await,
         BackupCommand::Restore(args) => restore::restore(session, args).await,
         BackupCommand::Attach(args) => restore::attach(session, args).await,
-        BackupCommand::Delete { backup, work } => {
+        BackupCommand::Prune(args) => prune::run(session, &args).await,
+        BackupCommand::Protect(args) => set_protected(session, args, true).await,
+        BackupCommand::Unprotect(args) => set_protected(session, args, false).await,
+        BackupCommand::Exclude { volume } => set_excluded(session, volume, true).await,
+        BackupCommand::Include { volume } => set_excluded(session, volume, false).await,
+        BackupCommand::Delete(OneBackupArgs { backup, work }) => {
             let done = format!("backup {backup} deleted");
             let request = v1::DeleteVmBackupRequest {
                 request_id: String::new(),
@@ -125,6 +151,54 @@ pub async fn run(session: &Session, args: BackupArgs) -> Result<()> {
             started.report(&done).await
         }
     }
+}
+
+async fn verify(session: &Session, vm: &str, work: &WorkArgs) -> Result<()> {
+    let request = v1::VerifyVmBackupsRequest {
+        request_id: String::new(),
+        vm: vm.to_owned(),
+        store: work.store(),
+    };
+    let started = Work::start::<rpc::VerifyVmBackups>(session, request, work).await?;
+    let Some(ended) = started.finish().await? else {
+        return Ok(());
+    };
+    // A note names the backups that were skipped.
+    let sentence = match ended.notes.is_empty() {
+        true => format!("the backups of {vm} are intact"),
+        false => format!("the backups of {vm} were verified only in part"),
+    };
+    session.out.done(&ended, &sentence)
+}
+
+async fn set_protected(session: &Session, args: OneBackupArgs, protected: bool) -> Result<()> {
+    let OneBackupArgs { backup, work } = args;
+    let done = match protected {
+        true => format!("backup {backup} is protected"),
+        false => format!("backup {backup} is no longer protected"),
+    };
+    let request = v1::ProtectVmBackupRequest {
+        request_id: String::new(),
+        vm: backup.vm,
+        store: work.store(),
+        backup: backup.id,
+        protected,
+    };
+    let started = Work::start::<rpc::ProtectVmBackup>(session, request, &work).await?;
+    started.report(&done).await
+}
+
+async fn set_excluded(session: &Session, name: String, excluded: bool) -> Result<()> {
+    let request = v1::SetVolumeBackupRequest {
+        request_id: String::new(),
+        name,
+        excluded,
+    };
+    let view = VolumeView::from(session.client.ask::<rpc::SetVolumeBackup>(request).await?);
+    let state = if excluded { "excluded from" } else { "included in" };
+    session
+        .out
+        .done(&view, &format!("volume {} is {state} future backups", view.name))
 }
 
 async fn create(session: &Session, args: CreateArgs) -> Result<()> {
@@ -147,6 +221,11 @@ async fn create(session: &Session, args: CreateArgs) -> Result<()> {
         .filter(|status| store.is_empty() || status.store.as_ref() == Some(&store))
         .filter_map(|status| status.last_good)
         .max_by_key(|backup| backup.time_ms);
+    for warning in newest.iter().flat_map(|backup| &backup.warnings) {
+        if !operation.notes.contains(warning) {
+            Output::warn(&warning.line());
+        }
+    }
     match newest {
         Some(backup) => session.out.done(&backup, &created(&backup)),
         None => session.out.done(&operation, &format!("{vm} is backed up")),
@@ -175,5 +254,6 @@ fn created(backup: &VmBackupView) -> String {
             ));
         }
     }
+    lines.extend(backup.excluded.iter().map(|name| format!("{name} is excluded")));
     lines.join("\n")
 }

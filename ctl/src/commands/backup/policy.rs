@@ -5,9 +5,24 @@ use drover_proto::{rpc, v1};
 use drover_views::requests::{BackupPolicySettings, BackupRetention};
 use drover_views::{BackupPolicyView, FreezePolicy};
 
+use super::status;
 use crate::commands::{Session, parse_name};
 use crate::failure::Result;
+use crate::output::Output;
 use crate::units::{instant, parse_bandwidth_limit};
+
+const WEEKDAYS: [&str; 7] = [
+    "monday",
+    "tuesday",
+    "wednesday",
+    "thursday",
+    "friday",
+    "saturday",
+    "sunday",
+];
+
+/// One day or a range of days, by their short names.
+type Days = Vec<String>;
 
 /// `ctl backup policy …`
 #[derive(Debug, Subcommand)]
@@ -61,9 +76,9 @@ pub struct SettingsArgs {
     /// Times of day, e.g. 02:00 or 06:00,18:00
     #[arg(long = "at", value_delimiter = ',', value_parser = parse_time, value_name = "HH:MM")]
     times: Option<Vec<String>>,
-    /// Days of the week, e.g. sat,sun [new policy: every day]
-    #[arg(long, value_delimiter = ',')]
-    days: Option<Vec<String>>,
+    /// Days of the week, e.g. sat,sun or mon..fri [new policy: every day]
+    #[arg(long, value_delimiter = ',', value_parser = parse_weekdays)]
+    days: Option<Vec<Days>>,
     /// Time zone, e.g. Europe/Berlin [new policy: UTC]
     #[arg(long, value_name = "ZONE")]
     time_zone: Option<String>,
@@ -96,7 +111,7 @@ impl From<SettingsArgs> for BackupPolicySettings {
             store: args.store,
             labels: args.labels,
             times: args.times,
-            days: args.days,
+            days: args.days.map(|ranges| ranges.concat()),
             time_zone: args.time_zone,
             keep: args.keep,
             freeze: args.freeze,
@@ -116,6 +131,28 @@ fn parse_time(text: &str) -> std::result::Result<String, String> {
         (Ok(hour @ 0..24), Ok(minute @ 0..60), 2) => Ok(format!("{hour:02}:{minute:02}")),
         _ => Err("expected a time of day from 00:00 to 23:59".to_owned()),
     }
+}
+
+/// Parses `Sat`, `saturday`, `mon..fri` or `fri-mon`.
+fn parse_weekdays(text: &str) -> std::result::Result<Days, &'static str> {
+    let number = |day: &str| {
+        let day = day.trim().to_ascii_lowercase();
+        let found = WEEKDAYS
+            .iter()
+            .position(|name| day.len() >= 3 && name.starts_with(&day));
+        found.ok_or("expected days from mon to sun, e.g. sat,sun or mon..fri")
+    };
+    let (first, last) = text
+        .split_once("..")
+        .or(text.split_once('-'))
+        .unwrap_or((text, text));
+    let (first, last) = (number(first)?, number(last)?);
+    let days = WEEKDAYS
+        .iter()
+        .cycle()
+        .skip(first)
+        .take((last + 7 - first) % 7 + 1);
+    Ok(days.map(|name| name[..3].to_owned()).collect())
 }
 
 fn parse_retention(text: &str) -> std::result::Result<BackupRetention, String> {
@@ -188,7 +225,23 @@ async fn policies(session: &Session) -> Result<Vec<v1::BackupPolicy>> {
 }
 
 async fn set(session: &Session, request: v1::SetBackupPolicyRequest, verb: &str) -> Result<()> {
-    let view = BackupPolicyView::from(session.client.ask::<rpc::SetBackupPolicy>(request).await?);
+    let policy = session.client.ask::<rpc::SetBackupPolicy>(request).await?;
+    if policy.keep.unwrap_or_default() == v1::BackupRetention::default() {
+        Output::warn("all counts of --keep are 0, so every backup is kept");
+    }
+    let view = BackupPolicyView::from(policy);
+    let selected = match status::count_selected(session, &view.name).await {
+        None => String::new(),
+        Some(0) => {
+            Output::warn(&format!(
+                "policy {} selects no VM; a VM must have all of its labels",
+                view.name
+            ));
+            String::new()
+        }
+        Some(1) => "; it selects 1 VM".to_owned(),
+        Some(count) => format!("; it selects {count} VMs"),
+    };
     let next = match view.next_run_ms {
         Some(time_ms) => format!("; next run: {}", instant(time_ms)),
         None if view.paused => "; it is paused".to_owned(),
@@ -197,6 +250,26 @@ async fn set(session: &Session, request: v1::SetBackupPolicyRequest, verb: &str)
     let (name, times, zone) = (&view.name, view.times.join(", "), &view.time_zone);
     session.out.done(
         &view,
-        &format!("policy {name} {verb}: at {times} in time zone {zone}{next}"),
+        &format!("policy {name} {verb}: at {times} in time zone {zone}{selected}{next}"),
     )
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn days_are_read_in_any_case_and_as_ranges() {
+        for (text, days) in [
+            (" Sun", "sun"),
+            ("TUESDAY", "tue"),
+            ("mon..fri", "mon tue wed thu fri"),
+            ("Sat - Mon", "sat sun mon"),
+        ] {
+            assert_eq!(parse_weekdays(text).unwrap().join(" "), days);
+        }
+        for text in ["", "s", "1-5", "mon..", "mon..wed..fri", "month"] {
+            assert!(parse_weekdays(text).is_err(), "{text}");
+        }
+    }
 }

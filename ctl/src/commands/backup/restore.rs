@@ -35,6 +35,12 @@ pub struct RestoreArgs {
     /// Use another network than the backup names, or leave out its NICs with OLD=; can be repeated
     #[arg(long = "network", value_parser = parse_mapping, value_name = "OLD=NEW")]
     networks: Vec<v1::NetworkMapping>,
+    /// Replace only this volume of the existing VM, and no setting; can be repeated
+    #[arg(long = "volume", conflicts_with_all = ["new_name", "networks"], value_name = "NAME")]
+    volumes: Vec<String>,
+    /// Write zeros for the unreadable parts of a damaged backup, and list them
+    #[arg(long)]
+    allow_damage: bool,
     /// Replace the disks of an existing VM without a prompt
     #[arg(long)]
     yes: bool,
@@ -57,6 +63,9 @@ pub struct AttachArgs {
     /// Pool for the copies [default: that of the VM's first disk]
     #[arg(long, value_parser = parse_name)]
     pool: Option<String>,
+    /// Write zeros for the unreadable parts of a damaged backup, and list them
+    #[arg(long)]
+    allow_damage: bool,
     #[command(flatten)]
     work: WorkArgs,
 }
@@ -79,23 +88,30 @@ fn parse_mapping(text: &str) -> std::result::Result<v1::NetworkMapping, String> 
 /// `ctl backup restore`
 pub async fn restore(session: &Session, args: RestoreArgs) -> Result<()> {
     if args.new_name.is_none() && !args.yes {
-        confirm_overwriting(session, &args.backup, args.work.store()).await?;
+        confirm_overwriting(session, &args).await?;
     }
-    let done = match &args.new_name {
-        Some(name) => format!("{} restored as {name}; the VM is stopped", args.backup),
-        None => format!("{} restored; the VM is stopped", args.backup),
-    };
     let request = v1::RestoreVmBackupRequest {
         request_id: String::new(),
-        vm: args.backup.vm,
+        vm: args.backup.vm.clone(),
         store: args.work.store(),
-        backup: args.backup.id,
-        new_name: args.new_name.unwrap_or_default(),
+        backup: args.backup.id.clone(),
+        new_name: args.new_name.clone().unwrap_or_default(),
         pool: args.pool.unwrap_or_default(),
         networks: args.networks,
         keep_identity: args.keep_identity,
+        allow_damage: args.allow_damage,
+        volumes: args.volumes.clone(),
     };
     let started = Work::start::<rpc::RestoreVmBackup>(session, request, &args.work).await?;
+    let backup = started.resolved(&args.backup);
+    let done = match &args.new_name {
+        Some(name) => format!("{backup} restored as {name}; the VM is stopped"),
+        None if args.volumes.is_empty() => format!("{backup} restored; the VM is stopped"),
+        None => format!(
+            "{} restored from {backup}; the VM is stopped",
+            args.volumes.join(", ")
+        ),
+    };
     let Some(ended) = started.finish().await? else {
         return Ok(());
     };
@@ -120,8 +136,9 @@ async fn warn_of_missing_images(session: &Session, restore: &OperationView) -> R
 }
 
 /// Prompts if the cluster has the backup's VM. It is found by its UUID, because it may have been renamed.
-async fn confirm_overwriting(session: &Session, name: &BackupName, store: String) -> Result<()> {
-    let backups = work::list(session, name.vm.clone(), store).await?;
+async fn confirm_overwriting(session: &Session, args: &RestoreArgs) -> Result<()> {
+    let name = &args.backup;
+    let backups = work::list(session, name.vm.clone(), args.work.store()).await?;
     let found = backups
         .iter()
         .find(|backup| name.id == "latest" || backup.id == name.id);
@@ -143,7 +160,11 @@ async fn confirm_overwriting(session: &Session, name: &BackupName, store: String
         let message = format!("VM {vm} is not stopped; stop it first, or restore a copy with --as NAME");
         return Err(ApiError::new(Code::VmState, message).into());
     }
-    let loss = format!("the disks of {vm} with the backup of {}", instant(backup.time_ms));
+    let disks = match args.volumes.is_empty() {
+        true => "the disks".to_owned(),
+        false => args.volumes.join(", "),
+    };
+    let loss = format!("{disks} of {vm} with the backup of {}", instant(backup.time_ms));
     confirm(
         &format!("This replaces {loss}. All later changes are lost.\nType the VM's name to continue: "),
         &vm,
@@ -153,20 +174,21 @@ async fn confirm_overwriting(session: &Session, name: &BackupName, store: String
 
 /// `ctl backup attach`
 pub async fn attach(session: &Session, args: AttachArgs) -> Result<()> {
-    let done = format!(
-        "copies of the disks of {} are attached to {to}; `ctl vm show {to}` names their volumes",
-        args.backup,
-        to = args.to
-    );
     let request = v1::AttachVmBackupRequest {
         request_id: String::new(),
-        vm: args.backup.vm,
+        vm: args.backup.vm.clone(),
         store: args.work.store(),
-        backup: args.backup.id,
-        to: args.to,
+        backup: args.backup.id.clone(),
+        to: args.to.clone(),
+        allow_damage: args.allow_damage,
         volumes: args.volumes,
         pool: args.pool.unwrap_or_default(),
     };
     let started = Work::start::<rpc::AttachVmBackup>(session, request, &args.work).await?;
+    let backup = started.resolved(&args.backup);
+    let done = format!(
+        "copies of the disks of {backup} are attached to {to}; `ctl vm show {to}` names their volumes",
+        to = args.to
+    );
     started.report(&done).await
 }

@@ -1,15 +1,18 @@
-//! `ctl backup status`, and the remarks about backups in `ctl vm show` and `ctl cluster status`.
+//! `ctl backup status`, and the remarks about backups in other commands.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+use drover_proto::backups::problem;
 use drover_proto::{rpc, v1};
 use drover_views::BackupStatusView;
 
 use crate::client::RetryPolicy;
 use crate::commands::Session;
 use crate::failure::Result;
+use crate::output::Output;
 use crate::units::instant;
+use crate::view::backup::problem_kinds;
 
 /// How long another command waits for its remark.
 const REMARK_TIMEOUT: Duration = Duration::from_secs(2);
@@ -27,23 +30,68 @@ pub async fn show(session: &Session, vm: String) -> Result<()> {
     let statuses = read(session, vm).await?;
     session.out.list(&statuses)?;
     for status in &statuses {
-        for (what, failure) in [
-            ("backup", &status.failure),
-            ("verification or pruning", &status.maintenance_failure),
-        ] {
-            if let Some(reason) = failure {
-                session.out.note(&format!(
-                    "{}: the last {what} failed: {}",
-                    status.vm,
-                    reason.line()
-                ));
-            }
+        for note in notes(status) {
+            session.out.note(&format!("{}: {note}", status.vm));
         }
     }
     if statuses.len() > 1 {
         session.out.note(&summary(&statuses));
     }
     Ok(())
+}
+
+fn notes(status: &BackupStatusView) -> Vec<String> {
+    let mut notes = Vec::new();
+    for problem in &status.problems {
+        let policy = problem.policy.as_ref().map(|name| format!(" (policy {name})"));
+        notes.push(format!(
+            "{}{}: {}",
+            problem.kind,
+            policy.unwrap_or_default(),
+            problem.reason.line()
+        ));
+    }
+    // Older controllers send only these failures.
+    if notes.is_empty() {
+        for (what, failure) in [
+            ("backup", &status.failure),
+            ("verification or pruning", &status.maintenance_failure),
+        ] {
+            notes.extend(
+                failure
+                    .iter()
+                    .map(|why| format!("the last {what} failed: {}", why.line())),
+            );
+        }
+    }
+    if !status.excluded.is_empty() {
+        notes.push(format!("excluded from backups: {}", status.excluded.join(", ")));
+    }
+    if let Some(time_ms) = status.expires_ms {
+        notes.push(format!("its unprotected backups expire at {}", instant(time_ms)));
+    }
+    notes
+}
+
+/// Whether the status has a problem of this kind.
+pub fn has_problem(status: &BackupStatusView, kind: &str) -> bool {
+    status.problems.iter().any(|problem| problem.kind == kind)
+}
+
+/// After a change of a VM's labels, warns if its scheduled backups have ended.
+pub async fn warn_if_unscheduled(session: &Session, vm: &str) {
+    let statuses = try_read(session, vm, false).await.unwrap_or_default();
+    let mut problems = statuses.iter().flat_map(|status| &status.problems);
+    if let Some(found) = problems.find(|found| found.kind == problem::UNSCHEDULED) {
+        Output::warn(&format!("{vm}: {}", found.reason.message));
+    }
+}
+
+/// The number of VMs that a policy selects; `None` if the status cannot be read.
+pub async fn count_selected(session: &Session, policy: &str) -> Option<usize> {
+    let statuses = try_read(session, "", false).await?;
+    let policies = statuses.iter().flat_map(|status| &status.policies);
+    Some(policies.filter(|name| *name == policy).count())
 }
 
 /// Notes the last good backup of a VM in each store.
@@ -54,10 +102,13 @@ pub async fn remark_on_vm(session: &Session, vm: &str) {
             Some(backup) => format!("{} at {}", backup.id, instant(backup.time_ms)),
             None => "none".to_owned(),
         };
-        let overdue = if status.overdue { " (overdue)" } else { "" };
+        let problems = match problem_kinds(&status).as_slice() {
+            [] => String::new(),
+            kinds => format!(" ({})", kinds.join(", ")),
+        };
         session
             .out
-            .note(&format!("Last good backup in store {store}: {last}{overdue}"));
+            .note(&format!("Last good backup in store {store}: {last}{problems}"));
     }
 }
 
@@ -71,19 +122,23 @@ pub async fn remark_on_cluster(session: &Session) {
     }
 }
 
-/// Empty after any error, because older controllers do not know the method.
 async fn read_for_remark(session: &Session, vm: &str) -> Vec<BackupStatusView> {
     if !session.out.is_verbose() {
         return Vec::new();
     }
+    try_read(session, vm, true).await.unwrap_or_default()
+}
+
+/// `None` after any error, because older controllers do not know the method.
+async fn try_read(session: &Session, vm: &str, allow_stale: bool) -> Option<Vec<BackupStatusView>> {
     let request = v1::ListBackupStatusRequest {
         vm: vm.to_owned(),
-        allow_stale: true,
+        allow_stale,
     };
     let client = &session.client;
     let asked = client.ask_with::<rpc::ListBackupStatus>(request, RetryPolicy::ONE_ROUND, REMARK_TIMEOUT);
-    let response = Box::pin(asked).await.unwrap_or_default();
-    response.statuses.into_iter().map(Into::into).collect()
+    let response = Box::pin(asked).await.ok()?;
+    Some(response.statuses.into_iter().map(Into::into).collect())
 }
 
 fn summary(statuses: &[BackupStatusView]) -> String {
@@ -93,10 +148,13 @@ fn summary(statuses: &[BackupStatusView]) -> String {
             .filter(|status| !status.vm_deleted && counts(status));
         counted.map(|status| &status.vm).collect::<BTreeSet<_>>().len()
     };
+    // The backups of a deleted VM can have problems too.
+    let troubled = statuses.iter().filter(|status| !problem_kinds(status).is_empty());
     format!(
-        "VMs with a backup: {} of {}; overdue: {}",
+        "VMs with a backup: {} of {}; overdue: {}; with problems: {}",
         count(|status| status.last_good.is_some()),
         count(|_| true),
-        count(|status| status.overdue)
+        count(|status| status.overdue),
+        troubled.map(|status| &status.uuid).collect::<BTreeSet<_>>().len()
     )
 }

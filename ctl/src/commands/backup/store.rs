@@ -1,18 +1,23 @@
-//! `ctl backup store add|set|list|remove|undelete`.
+//! `ctl backup store add|set|list|check|remove|undelete`.
 
 use std::path::PathBuf;
 
 use clap::{ArgGroup, Args, Subcommand};
-use drover_proto::{rpc, v1};
+use drover_proto::{ApiError, Code, rpc, v1};
 use drover_views::requests::BackupStoreSettings;
-use drover_views::{BackupStoreView, UndeletedFilesView};
+use drover_views::{BackupStoreView, HostChecksView, UndeletedFilesView};
+use futures_util::{StreamExt, TryStreamExt, stream};
 
 use super::work::ask;
-use super::{credentials, recovery_key, text_file};
+use super::{ca_file, credentials, recovery_key};
+use crate::commands::host::check as host_check;
 use crate::commands::{Session, parse_name};
-use crate::failure::{CliError, Result};
+use crate::failure::Result;
 use crate::output::Output;
-use crate::units::parse_bandwidth_limit;
+use crate::units::{parse_bandwidth_limit, parse_bandwidth_limit_kib};
+
+/// Machines that test a store at the same time.
+const CONCURRENT_CHECKS_MAX: usize = 8;
 
 /// `ctl backup store …`
 #[derive(Debug, Subcommand)]
@@ -24,6 +29,14 @@ pub enum StoreCommand {
     /// List the stores
     #[command(alias = "ls")]
     List,
+    /// Test a store from the leader and from every host
+    Check {
+        /// Name of the store
+        name: String,
+        /// Test only from this host
+        #[arg(long)]
+        host: Option<String>,
+    },
     /// Remove a store from the cluster; its contents stay
     #[command(alias = "rm", alias = "delete")]
     Remove {
@@ -49,7 +62,7 @@ pub struct AddArgs {
     /// Write a new recovery key to this file; if the file exists, its key is used
     #[arg(long, group = "recovery_key", value_name = "FILE")]
     new_key: Option<PathBuf>,
-    /// Read the recovery key from this file, for a store that has backups
+    /// Read the recovery key from this file, for a store that already exists
     #[arg(long, group = "recovery_key", value_name = "FILE")]
     key: Option<PathBuf>,
     #[command(flatten)]
@@ -70,6 +83,9 @@ pub struct SetArgs {
     /// Let the cluster prune again
     #[arg(long, conflicts_with = "append_only")]
     no_append_only: bool,
+    /// Let the cluster write to the store again
+    #[arg(long, conflicts_with = "read_only")]
+    no_read_only: bool,
     #[command(flatten)]
     settings: SettingsArgs,
 }
@@ -82,7 +98,7 @@ struct SettingsArgs {
     /// Profile in the credentials file [default: its only profile, or "default"]
     #[arg(long, requires = "credentials", value_name = "NAME")]
     profile: Option<String>,
-    /// Region of the S3 bucket [default: that in the credentials file, or us-east-1]
+    /// Region of the S3 bucket [default: that in the credentials file, the current one, or us-east-1]
     #[arg(long, requires = "credentials")]
     region: Option<String>,
     /// Trust the certificates in this PEM file instead of the system's
@@ -91,6 +107,12 @@ struct SettingsArgs {
     /// The server refuses deletions, so its owner prunes instead of the cluster
     #[arg(long)]
     append_only: bool,
+    /// Only list, verify and restore; write nothing to the store
+    #[arg(long)]
+    read_only: bool,
+    /// Delete a VM's backups this many days after its deletion; 0 for never [new store: 0]
+    #[arg(long, value_name = "DAYS")]
+    expire_deleted_days: Option<u32>,
     /// Protect kept backups with S3 Object Lock for this many days; 0 for no lock
     #[arg(long, value_name = "DAYS")]
     object_lock_days: Option<u32>,
@@ -100,32 +122,32 @@ struct SettingsArgs {
     /// Bandwidth limit of each job, e.g. 100MiB, or unlimited
     #[arg(long, value_parser = parse_bandwidth_limit, value_name = "RATE")]
     bandwidth: Option<u64>,
+    /// Bandwidth limit of all jobs together except restores, e.g. 800KiB, or unlimited
+    #[arg(long, value_parser = parse_bandwidth_limit_kib, value_name = "RATE")]
+    total_bandwidth: Option<u64>,
     /// Minutes between two backups of the cluster's own state; 0 for none [new store: 60]
     #[arg(long, value_name = "MINUTES")]
     cluster_backup_minutes: Option<u32>,
 }
 
 impl SettingsArgs {
-    /// Reads the files that the options name.
-    fn read(self) -> Result<BackupStoreSettings> {
-        let mut credentials = match &self.credentials {
-            Some(path) => Some(credentials::read(path, self.profile.as_deref())?),
-            None => None,
+    /// Reads the files that the options name, for the store at `url`.
+    fn read(self, url: &str) -> Result<BackupStoreSettings> {
+        let wanted = credentials::Wanted {
+            url,
+            profile: self.profile.as_deref(),
+            region: self.region.as_deref(),
         };
-        if let (Some(credentials), Some(region)) = (&mut credentials, self.region) {
-            credentials.region = Some(region);
-        }
-        let ca_pem = self.ca.as_deref().map(text_file::read).transpose()?;
-        if ca_pem.as_ref().is_some_and(|pem| pem.contains("PRIVATE KEY")) {
-            return Err(CliError::usage(
-                "the file of --ca contains a private key, expected only certificates",
-            ));
-        }
+        let credentials = self.credentials.map(|path| credentials::read(&path, wanted));
         Ok(BackupStoreSettings {
             url: None,
-            credentials,
+            credentials: credentials.transpose()?,
             recovery_key: None,
-            ca_pem,
+            must_exist: None,
+            ca_pem: self.ca.as_deref().map(ca_file::read).transpose()?,
+            read_only: self.read_only.then_some(true),
+            expire_deleted_days: self.expire_deleted_days,
+            total_bandwidth_kib_s: self.total_bandwidth,
             append_only: self.append_only.then_some(true),
             object_lock_days: self.object_lock_days,
             concurrency: self.concurrency,
@@ -141,18 +163,23 @@ pub async fn run(session: &Session, command: StoreCommand) -> Result<()> {
     match command {
         StoreCommand::Add(args) => add(session, args).await,
         StoreCommand::Set(args) => {
-            let mut settings = args.settings.read()?;
+            let stores = stores(session).await?;
+            let current = find(&stores, &args.name)?;
+            let mut settings = args.settings.read(args.url.as_ref().unwrap_or(&current.url))?;
             settings.url = args.url;
             settings.ca_pem = settings.ca_pem.or(args.no_ca.then(String::new));
             settings.append_only = settings.append_only.or(args.no_append_only.then_some(false));
-            let request = settings.change(&args.name, stores(session).await?)?;
-            let view = BackupStoreView::from(ask::<rpc::AddBackupStore>(session, request).await?);
+            settings.read_only = settings.read_only.or(args.no_read_only.then_some(false));
+            let view = save(session, settings.change(&args.name, stores)?).await?;
             out.done(&view, &format!("store {} changed", view.name))
         }
         StoreCommand::List => {
             let views: Vec<BackupStoreView> = stores(session).await?.into_iter().map(Into::into).collect();
             out.list(&views)?;
             for store in &views {
+                if let Some(reason) = &store.failure {
+                    out.note(&format!("{}: {}", store.name, reason.line()));
+                }
                 if let Some(reason) = &store.cluster_backup_failure {
                     let (name, why) = (&store.name, reason.line());
                     out.note(&format!(
@@ -162,6 +189,7 @@ pub async fn run(session: &Session, command: StoreCommand) -> Result<()> {
             }
             Ok(())
         }
+        StoreCommand::Check { name, host } => check(session, &name, host).await,
         StoreCommand::Remove { name } => {
             let request_id = String::new();
             let request = v1::RemoveBackupStoreRequest { request_id, name };
@@ -176,7 +204,8 @@ pub async fn run(session: &Session, command: StoreCommand) -> Result<()> {
     }
 }
 
-async fn stores(session: &Session) -> Result<Vec<v1::BackupStore>> {
+/// All stores.
+pub async fn stores(session: &Session) -> Result<Vec<v1::BackupStore>> {
     Ok(session
         .client
         .ask::<rpc::ListBackupStores>(Default::default())
@@ -184,13 +213,48 @@ async fn stores(session: &Session) -> Result<Vec<v1::BackupStore>> {
         .stores)
 }
 
+/// The store with this name.
+pub fn find<'a>(stores: &'a [v1::BackupStore], name: &str) -> Result<&'a v1::BackupStore> {
+    stores.iter().find(|store| store.name == name).ok_or_else(|| {
+        let message = format!("backup store {name:?} not found");
+        ApiError::new(Code::BackupNotFound, message).field("name").into()
+    })
+}
+
+/// Adds or changes a store, and prints the warnings of its test.
+async fn save(session: &Session, request: v1::AddBackupStoreRequest) -> Result<BackupStoreView> {
+    let view = BackupStoreView::from(ask::<rpc::AddBackupStore>(session, request).await?);
+    for warning in &view.warnings {
+        Output::warn(&warning.line());
+    }
+    Ok(view)
+}
+
+async fn check(session: &Session, name: &str, host: Option<String>) -> Result<()> {
+    let hosts = match host {
+        Some(host) => vec![host],
+        // The empty name stands for the leader.
+        None => [vec![String::new()], host_check::names(&session.client).await?].concat(),
+    };
+    let checks = stream::iter(hosts).map(|host| {
+        let name = name.to_owned();
+        ask::<rpc::CheckBackupStore>(session, v1::CheckBackupStoreRequest { name, host })
+    });
+    let results = checks
+        .buffered(CONCURRENT_CHECKS_MAX)
+        .map_ok(HostChecksView::from);
+    host_check::report(session, &results.try_collect::<Vec<_>>().await?, false)
+}
+
 async fn add(session: &Session, args: AddArgs) -> Result<()> {
-    let mut settings = args.settings.read()?;
+    let mut settings = args.settings.read(&args.url)?;
+    settings.must_exist = args.key.is_some().then_some(true);
     settings.url = Some(args.url);
     let mut advice = String::new();
     if let Some(path) = &args.new_key {
         // The file stays after a failure, because the store may already be bound to its key.
         if !recovery_key::create(path)? {
+            recovery_key::read(path)?;
             Output::warn(&format!("{} exists, so its key is used", path.display()));
         }
         advice = format!(
@@ -200,7 +264,7 @@ async fn add(session: &Session, args: AddArgs) -> Result<()> {
     }
     let key_file = args.new_key.or(args.key);
     settings.recovery_key = key_file.as_deref().map(recovery_key::read).transpose()?;
-    let view = BackupStoreView::from(ask::<rpc::AddBackupStore>(session, settings.create(args.name)?).await?);
+    let view = save(session, settings.create(args.name)?).await?;
     session
         .out
         .done(&view, &format!("store {} added{advice}", view.name))

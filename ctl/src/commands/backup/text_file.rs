@@ -11,19 +11,29 @@ const BYTES_MAX: u64 = 1 << 20;
 
 /// Reads UTF-8, or UTF-16 with a byte order mark.
 pub fn read(path: &Path) -> Result<String> {
+    decode(&read_bytes(path)?).ok_or_else(|| {
+        let problem = "is neither UTF-8 nor UTF-16 with a byte order mark; save it as UTF-8";
+        CliError::usage(format!("{} {problem}", path.display()))
+    })
+}
+
+/// Reads the file without decoding it.
+pub fn read_bytes(path: &Path) -> Result<Vec<u8>> {
     let mut bytes = Vec::new();
     File::open(path)
         .and_then(|file| file.take(BYTES_MAX + 1).read_to_end(&mut bytes))
         .map_err(|error| CliError::io(format!("cannot read {}", path.display()), &error))?;
-    let problem = match decode(&bytes) {
-        _ if bytes.len() as u64 > BYTES_MAX => "is larger than 1 MiB",
-        Some(text) => return Ok(text),
-        None => "is neither UTF-8 nor UTF-16 with a byte order mark; save it as UTF-8",
-    };
-    Err(CliError::usage(format!("{} {problem}", path.display())))
+    if bytes.len() as u64 > BYTES_MAX {
+        return Err(CliError::usage(format!(
+            "{} is larger than 1 MiB",
+            path.display()
+        )));
+    }
+    Ok(bytes)
 }
 
-fn decode(bytes: &[u8]) -> Option<String> {
+/// The text; `None` if the bytes have another encoding than [`read`] accepts.
+pub fn decode(bytes: &[u8]) -> Option<String> {
     let utf16 = |bytes: &[u8], unit: fn([u8; 2]) -> u16| {
         let (pairs, rest) = bytes.as_chunks::<2>();
         let units: Vec<u16> = pairs.iter().copied().map(unit).collect();

@@ -4,6 +4,7 @@ use std::fmt;
 use std::time::Duration;
 
 use clap::Args;
+use drover_proto::backups::id_number;
 use drover_proto::rpc::{self, Rpc};
 use drover_proto::{ApiError, v1};
 use drover_views::{OperationView, VmBackupListView, VmBackupView};
@@ -13,10 +14,12 @@ use crate::commands::Session;
 use crate::commands::operation::follow;
 use crate::failure::Result;
 use crate::output::Output;
-use crate::wait::{TimeoutArg, Wait};
+use crate::wait::{Deadline, TimeoutArg, Wait};
 
 /// Time limit of a request for which the leader reads a store.
 const STORE_TIMEOUT: Duration = Duration::from_secs(120);
+/// An incomplete listing is given up after this many repetitions in a row that found no further backup.
+const FRUITLESS_LISTINGS_MAX: u32 = 2;
 
 /// A backup as users name it: `VM@ID` or `VM@latest`.
 #[derive(Clone, Debug)]
@@ -52,7 +55,7 @@ pub struct WorkArgs {
     store: Option<String>,
     /// Do not wait for the result; print the operation
     #[arg(long, conflicts_with = "timeout")]
-    no_wait: bool,
+    pub no_wait: bool,
     #[command(flatten)]
     timeout: TimeoutArg,
 }
@@ -61,6 +64,11 @@ impl WorkArgs {
     /// The store as requests have it.
     pub fn store(&self) -> String {
         self.store.clone().unwrap_or_default()
+    }
+
+    /// The end of the time limit, counted from now.
+    pub fn deadline(&self) -> Deadline {
+        self.timeout.deadline()
     }
 }
 
@@ -72,11 +80,33 @@ pub async fn ask<R: Rpc>(session: &Session, request: R::Request) -> Result<R::Re
 
 /// The backups in the stores. What could not be read is a warning, or the error if no backup was found.
 pub async fn list(session: &Session, vm: String, store: String) -> Result<Vec<VmBackupView>> {
-    let response = ask::<rpc::ListVmBackups>(session, v1::ListVmBackupsRequest { vm, store }).await?;
+    let request = v1::ListVmBackupsRequest { vm, store };
+    let mut response = ask::<rpc::ListVmBackups>(session, request.clone()).await?;
+    let (mut most, mut fruitless) = (response.backups.len(), 0);
+    while response.incomplete && fruitless < FRUITLESS_LISTINGS_MAX {
+        session
+            .out
+            .note(&format!("still reading the stores; backups so far: {most}"));
+        response = ask::<rpc::ListVmBackups>(session, request.clone()).await?;
+        fruitless = if response.backups.len() > most {
+            0
+        } else {
+            fruitless + 1
+        };
+        most = most.max(response.backups.len());
+    }
     let VmBackupListView {
         backups,
         mut problems,
+        notes,
+        ..
     } = response.into();
+    for note in &notes {
+        match backups.is_empty() {
+            true => Output::warn(&note.message),
+            false => session.out.note(&note.message),
+        }
+    }
     let failure = if backups.is_empty() { problems.pop() } else { None };
     for problem in &problems {
         Output::warn(&problem.line());
@@ -109,6 +139,18 @@ impl<'a> Work<'a> {
         })
     }
 
+    /// `name` with the ID that the leader has chosen for `latest`. Only the operation's title has it.
+    pub fn resolved(&self, name: &BackupName) -> BackupName {
+        let rests = self.operation.title.split("backup ").skip(1);
+        let id = rests
+            .filter_map(|rest| rest.split(' ').next())
+            .find(|word| id_number(word).is_some());
+        BackupName {
+            vm: name.vm.clone(),
+            id: id.unwrap_or(&name.id).to_owned(),
+        }
+    }
+
     /// Waits for its success. With `--no-wait`, prints the operation and returns `None`.
     pub async fn finish(self) -> Result<Option<OperationView>> {
         let (id, out) = (self.operation.id.as_str(), self.session.out);
@@ -116,13 +158,23 @@ impl<'a> Work<'a> {
             let sentence = follow::with_wait_hint(&self.operation.sentence(), Some(id));
             return out.done(&self.operation, &sentence).map(|()| None);
         }
+        let deadline = self.args.deadline();
+        self.wait(deadline).await.map(Some)
+    }
+
+    /// Waits for its success until `deadline`. With `--no-wait`, returns the operation at once.
+    pub async fn wait(self, deadline: Deadline) -> Result<OperationView> {
+        if self.args.no_wait {
+            return Ok(self.operation);
+        }
+        let (id, out) = (self.operation.id.as_str(), self.session.out);
         let what = format!("operation {id} ({})", self.operation.title);
-        let wait = Wait::new(out, what, self.args.timeout.deadline()).with_cancel_hint(id);
+        let wait = Wait::new(out, what, deadline).with_cancel_hint(id);
         let ended = follow::until_succeeded(&self.session.client, id, wait).await?;
         if let Some(left) = follow::leftovers(&ended) {
             out.note(&format!("warning: {}", left.message));
         }
-        Ok(Some(ended))
+        Ok(ended)
     }
 
     /// Like [`Work::finish`], and prints `done` after the success.

@@ -1,9 +1,13 @@
 //! The options that describe rules. Their order matters: `--from` and `--to` belong to the rule before them.
 
+use std::net::IpAddr;
+
 use clap::error::ErrorKind;
 use clap::{ArgMatches, Args, Command, Error, FromArgMatches};
 use drover_proto::firewall::{Peer, Rule, Service};
 use drover_proto::v1;
+
+use crate::output::Output;
 
 #[derive(Debug, Args)]
 struct Options {
@@ -35,7 +39,7 @@ pub struct RuleArgs {
 }
 
 impl RuleArgs {
-    /// Adds the rules that `policy` does not have yet.
+    /// Adds the rules that `policy` does not have yet, and warns of peers that match nobody.
     pub fn add_to(self, policy: &mut v1::FirewallPolicy) {
         for (new, direction) in [
             (self.inbound, &mut policy.inbound),
@@ -44,6 +48,7 @@ impl RuleArgs {
             let Some(new) = new else { continue };
             let rules = &mut direction.get_or_insert_default().rules;
             for mut rule in new {
+                rule.peers.iter().for_each(warn_if_nobody);
                 rule.peers.sort_unstable();
                 let rule = v1::FirewallRule::from(&rule);
                 if !rules.contains(&rule) {
@@ -112,11 +117,35 @@ fn pair(
     Ok(rules)
 }
 
+fn warn_if_nobody(peer: &Peer) {
+    let Peer::Cidr(block) = peer else { return };
+    let remedy = match block.address() {
+        address if address.is_unspecified() && block.is_single() => {
+            format!("write {address}/0 for all addresses")
+        }
+        IpAddr::V6(address) if address.to_ipv4_mapped().is_some() => "write it in IPv4 notation".to_owned(),
+        _ => return,
+    };
+    Output::warn(&format!("the peer {peer} matches nobody; {remedy}"));
+}
+
 /// Parses a protocol with its ports, such as `tcp/22`.
 pub fn parse_service(text: &str) -> Result<Service, String> {
-    text.parse::<Service>().map_err(|fault| fault.message)
+    let text = text.trim().to_ascii_lowercase();
+    text.parse::<Service>().map_err(|fault| match text.contains(',') {
+        true => "expected one service, such as tcp/80; repeat the option for each".to_owned(),
+        false => fault.message,
+    })
 }
 
 fn parse_peer(text: &str) -> Result<Peer, String> {
-    text.parse::<Peer>().map_err(|fault| fault.message)
+    let text = text.trim();
+    text.parse::<Peer>().map_err(|fault| {
+        let advice = match text {
+            "any" | "all" | "*" => "; omit the option to allow everybody",
+            _ if text.contains([',', ' ', '\n']) => "; repeat the option for each peer, without comments",
+            _ => "",
+        };
+        format!("{}{advice}", fault.message)
+    })
 }

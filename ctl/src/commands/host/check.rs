@@ -16,13 +16,21 @@ pub async fn run(session: &Session, host: Option<&str>, all: bool) -> Result<()>
     let client = &session.client;
     let names: Vec<String> = match host {
         Some(host) => vec![host.to_owned()],
-        None => {
-            let hosts = client.hosts(RetryPolicy::default()).await?.into_iter();
-            hosts.filter_map(|host| Some(host.spec?.name)).collect()
-        }
+        None => names(client).await?,
     };
     let checks = stream::iter(&names).map(|name| inspect(client, name));
     let hosts: Vec<HostChecksView> = checks.buffered(CONCURRENT_MAX).try_collect().await?;
+    report(session, &hosts, all)
+}
+
+/// The names of all hosts.
+pub async fn names(client: &Client) -> Result<Vec<String>> {
+    let hosts = client.hosts(RetryPolicy::default()).await?.into_iter();
+    Ok(hosts.filter_map(|host| Some(host.spec?.name)).collect())
+}
+
+/// Prints the results, and fails if a check has failed.
+pub fn report(session: &Session, hosts: &[HostChecksView], all: bool) -> Result<()> {
     let texts: Vec<String> = hosts.iter().map(|host| text(host, all)).collect();
     match texts.is_empty() {
         true => session.out.done(&hosts, "the cluster has no hosts")?,

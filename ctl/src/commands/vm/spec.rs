@@ -449,6 +449,9 @@ pub async fn set(session: &Session, args: SetArgs) -> Result<()> {
     }) {
         crate::commands::volume_move::warn_if_no_failover(session, &vm).await;
     }
+    if vm.spec.as_ref().is_some_and(|spec| spec.labels != before.labels) {
+        crate::commands::backup::status::warn_if_unscheduled(session, &name).await;
+    }
     if memory_target_mib.is_some() && !wait.no_wait {
         let what = format!("the balloon target of {name}");
         vm = until(session, &name, what, wait.timeout, memory_status).await?;

@@ -3,6 +3,9 @@
 use std::fmt;
 use std::ops::Range;
 
+use drover_proto::backups::AUDIT_STRIPE_BYTES;
+use drover_proto::v1::AuditSlice;
+
 use crate::{DISK_BYTES_MAX, block_bytes};
 
 /// Number of blocks in one word of a bitmap. The lowest bit stands for the first of them.
@@ -23,6 +26,22 @@ pub fn words_of(blocks: Range<u64>) -> impl Iterator<Item = (usize, u64)> {
             WORD_BLOCKS.saturating_sub(end - first),
         );
         (word as usize, (u64::MAX << below) & (u64::MAX >> above))
+    })
+}
+
+/// The runs of `blocks` that `slice` contains.
+fn runs_in(slice: AuditSlice, blocks: Range<u64>, block_bytes: u64) -> impl Iterator<Item = Range<u64>> {
+    let (mut next, end) = (blocks.start, blocks.end);
+    let find = move |mut block: u64, is_member: bool| {
+        while block < end && slice.contains(block * block_bytes) != is_member {
+            block = (block + 1).next_multiple_of(AUDIT_STRIPE_BYTES / block_bytes);
+        }
+        block.min(end)
+    };
+    std::iter::from_fn(move || {
+        let start = find(next, true);
+        next = find(start, false);
+        (start < next).then_some(start..next)
     })
 }
 
@@ -75,6 +94,18 @@ impl ChangedBlocks {
         })
     }
 
+    /// The runs of the set (true) and those of the other blocks of `slice` (false), in ascending order.
+    pub fn runs_with(&self, slice: AuditSlice) -> impl Iterator<Item = (Range<u64>, bool)> + '_ {
+        let (end, mut next) = (self.disk_blocks(), 0);
+        // The empty run at the end yields the blocks after the last real one.
+        let all = self.runs().chain(std::iter::once(end..end)).flat_map(move |run| {
+            let gap = std::mem::replace(&mut next, run.end)..run.start;
+            let others = runs_in(slice, gap, self.block_bytes());
+            others.map(|other| (other, false)).chain([(run, true)])
+        });
+        all.filter(|(run, _)| !run.is_empty())
+    }
+
     /// Adds every block that has one of the `len` bytes at offset `at`. Ignores bytes beyond the disk.
     pub fn mark(&mut self, at: u64, len: u64) {
         let (block, end) = (self.block_bytes(), at.saturating_add(len).min(self.disk_bytes));
@@ -121,5 +152,34 @@ impl ChangedBlocks {
 impl fmt::Debug for ChangedBlocks {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{} of {} blocks", self.count(), self.disk_blocks())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+    use proptest::test_runner::RngSeed;
+
+    use super::*;
+
+    const DISK_BYTES: u64 = 5 * AUDIT_STRIPE_BYTES + 512;
+
+    proptest! {
+        #![proptest_config(ProptestConfig { rng_seed: RngSeed::Fixed(1), ..ProptestConfig::default() })]
+
+        #[test]
+        fn runs_with_a_slice_have_each_block_of_the_set_or_the_slice_once(
+            writes in prop::collection::vec((0..DISK_BYTES, 0..AUDIT_STRIPE_BYTES), 0..4),
+            (first, count, parts) in (0..5_u32, 0..5_u32, 0..5_u32),
+        ) {
+            let (mut set, slice) = (ChangedBlocks::new(DISK_BYTES), AuditSlice { first, count, parts });
+            for (at, len) in writes {
+                set.mark(at, len);
+            }
+            let found = set.runs_with(slice).flat_map(|(run, marked)| run.map(move |block| (block, marked)));
+            let all = (0..set.disk_blocks()).map(|block| (block, set.contains(block)));
+            let expected = all.filter(|(block, marked)| *marked || slice.contains(block * set.block_bytes()));
+            prop_assert!(found.eq(expected));
+        }
     }
 }

@@ -37,6 +37,14 @@ pub struct BackupStoreSettings {
     pub bandwidth_mib_s: Option<u64>,
     /// Minutes between two backups of the cluster's state; 0 for none. Default: 60.
     pub cluster_backup_minutes: Option<u32>,
+    /// Whether the cluster writes nothing to the store, and only lists, verifies and restores. Default: false.
+    pub read_only: Option<bool>,
+    /// Days for which backups are kept after their VM was deleted in this cluster. Default, or 0: they never expire.
+    pub expire_deleted_days: Option<u32>,
+    /// Bandwidth limit of all jobs but restores together, in KiB/s. Default, or 0: none.
+    pub total_bandwidth_kib_s: Option<u64>,
+    /// Refuse a URL that has no store yet, instead of creating one. Applies only to this request. Default: false.
+    pub must_exist: Option<bool>,
 }
 
 /// The credentials for the server of a backup store.
@@ -49,7 +57,7 @@ pub struct BackupStoreCredentials {
     /// Secret key or password.
     #[schema(write_only)]
     pub secret: String,
-    /// Region of the S3 bucket. Default: `us-east-1`.
+    /// Region of the S3 bucket. Default: the store's current region, or else `us-east-1`.
     pub region: Option<String>,
 }
 
@@ -87,6 +95,10 @@ impl BackupStoreSettings {
             concurrency,
             bandwidth_mib_s,
             cluster_backup_minutes,
+            read_only,
+            expire_deleted_days,
+            total_bandwidth_kib_s,
+            must_exist,
         } = self;
         // The fields that the cluster sets stay empty, so that a retry sends the same request.
         let store = v1::BackupStore {
@@ -98,6 +110,10 @@ impl BackupStoreSettings {
             concurrency: concurrency.unwrap_or(old.concurrency),
             bandwidth_mib_s: bandwidth_mib_s.unwrap_or(old.bandwidth_mib_s),
             cluster_backup_minutes: cluster_backup_minutes.unwrap_or(old.cluster_backup_minutes),
+            // The cluster keeps these settings if they are absent.
+            read_only,
+            expire_deleted_days,
+            total_bandwidth_kib_s,
             ..Default::default()
         };
         v1::AddBackupStoreRequest {
@@ -110,6 +126,7 @@ impl BackupStoreSettings {
             }),
             recovery_key: recovery_key.unwrap_or_default(),
             replace,
+            must_exist: must_exist.unwrap_or(false),
         }
     }
 }
@@ -188,7 +205,7 @@ impl BackupPolicySettings {
             audit_days: CHECK_DAYS,
             ..Default::default()
         };
-        Ok(self.request(defaults, false))
+        self.request(defaults, false)
     }
 
     /// The request that changes the policy `name`. Fails if it is not among `policies`.
@@ -198,10 +215,10 @@ impl BackupPolicySettings {
         policies: Vec<v1::BackupPolicy>,
     ) -> Result<v1::SetBackupPolicyRequest, ApiError> {
         let old = policies.into_iter().find(|policy| policy.name == name);
-        Ok(self.request(old.ok_or_else(|| not_found("policy", name))?, true))
+        self.request(old.ok_or_else(|| not_found("policy", name))?, true)
     }
 
-    fn request(self, old: v1::BackupPolicy, replace: bool) -> v1::SetBackupPolicyRequest {
+    fn request(self, old: v1::BackupPolicy, replace: bool) -> Result<v1::SetBackupPolicyRequest, ApiError> {
         let Self {
             store,
             labels,
@@ -216,6 +233,10 @@ impl BackupPolicySettings {
             audit_days,
             paused,
         } = self;
+        if time_zone.as_deref() == Some("") {
+            let message = "time_zone is empty, expected one such as Europe/Berlin or UTC";
+            return Err(invalid("time_zone", message));
+        }
         let mut times = times.unwrap_or(old.times);
         times.sort();
         times.dedup();
@@ -235,11 +256,11 @@ impl BackupPolicySettings {
             paused: paused.unwrap_or(old.paused),
             ..Default::default()
         };
-        v1::SetBackupPolicyRequest {
+        Ok(v1::SetBackupPolicyRequest {
             request_id: String::new(),
             policy: Some(policy),
             replace,
-        }
+        })
     }
 }
 

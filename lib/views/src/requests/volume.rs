@@ -45,6 +45,7 @@ impl From<NewVolume> for v1::CreateVolumeRequest {
             image: image.unwrap_or_default(),
             export: export.unwrap_or_default(),
             kept_for: Vec::from_iter(team),
+            backup_excluded: false,
             // Set by the cluster.
             created_ms: 0,
             initialized: false,

@@ -3,12 +3,11 @@
 use std::collections::VecDeque;
 use std::rc::Rc;
 
-use drover_backup_protocol::stream::Extent;
 use drover_proto::ApiError;
 use drover_proto::v1::BackupDisk;
 
 use super::earlier::Trees;
-use super::trees::TreeBuilder;
+use super::trees::{TreeBuilder, is_increment};
 use crate::format::id::Id;
 use crate::format::pack::BlobKind;
 use crate::format::seal::{Cipher, SealedBlob};
@@ -102,8 +101,7 @@ impl DiskWriter {
     ) -> Result<(), ApiError> {
         let end = offset + length;
         for edge in [offset, end] {
-            if self.builder.extent == Extent::Changes
-                && self.builder.geometry.start(Level::Segment, edge) != edge
+            if is_increment(self.builder.extent) && self.builder.geometry.start(Level::Segment, edge) != edge
             {
                 self.builder.base.blocks(edge)?;
             }

@@ -16,6 +16,16 @@ pub struct Trees {
     pub computing: Pool,
 }
 
+impl Trees {
+    /// Checks that the index lists a folder's children, because a backup reuses most of them without reading them.
+    fn listed(&self, children: Vec<Option<Id>>) -> Result<Vec<Option<Id>>, ApiError> {
+        for child in children.iter().flatten() {
+            self.reader.locate(*child, TREE_BYTES_MAX)?;
+        }
+        Ok(children)
+    }
+}
+
 /// A disk of the base or of a checkpoint. The default is an empty disk.
 #[derive(Default)]
 pub struct EarlierDisk {
@@ -31,7 +41,7 @@ impl EarlierDisk {
     pub fn open(trees: &Rc<Trees>, tree: Id, geometry: Geometry) -> Result<Self, ApiError> {
         Ok(Self {
             geometry,
-            groups: layout::read_disk(&trees.reader, tree, geometry)?,
+            groups: trees.listed(layout::read_disk(&trees.reader, tree, geometry)?)?,
             trees: Some(trees.clone()),
             ..Self::default()
         })
@@ -52,7 +62,7 @@ impl EarlierDisk {
                     && let (Some(group), Some(trees)) = (self.id(Level::Group, offset)?, &self.trees)
                 {
                     let segments = layout::read_group(&trees.reader, group, geometry, start)?;
-                    self.segments.insert(start, segments);
+                    self.segments.insert(start, trees.listed(segments)?);
                 }
                 Ok(self
                     .segments

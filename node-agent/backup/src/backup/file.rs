@@ -10,8 +10,8 @@ use crate::format::pack::BlobKind;
 use crate::format::snapshot::{Record, Snapshot};
 use crate::format::tree::{self, Node};
 use crate::job::{Job, broken_stream};
+use crate::layout::FILE_BLOB_BYTES;
 
-const BLOB_BYTES: u64 = 1 << 20;
 const FILE_BYTES_MAX: u64 = 4 << 30;
 
 pub fn save_file(
@@ -35,8 +35,8 @@ pub fn save_file(
     job.progress.expect_at_least(size_bytes);
     let save = |mut session: Session, ()| {
         let (mut blobs, mut buffer) = (Vec::new(), Vec::new());
-        for offset in (0..size_bytes).step_by(BLOB_BYTES as usize) {
-            buffer.resize(BLOB_BYTES.min(size_bytes - offset) as usize, 0);
+        for offset in (0..size_bytes).step_by(FILE_BLOB_BYTES as usize) {
+            buffer.resize(FILE_BLOB_BYTES.min(size_bytes - offset) as usize, 0);
             input.read_exact(&mut buffer).map_err(broken_stream)?;
             blobs.push(session.writer.add(BlobKind::Data, &buffer)?);
             job.progress.reach(offset + buffer.len() as u64);

@@ -16,15 +16,16 @@ use std::io::Read;
 use std::time::Instant;
 
 use base64::prelude::{BASE64_STANDARD, Engine};
-use drover_backup_protocol::stream::{DiskHeader, Extent, Frame, StreamReader};
-use drover_backup_protocol::{INITRD_SLOT, KERNEL_SLOT};
+use drover_backup_protocol::stream::{DiskHeader, Frame, StreamReader};
 use drover_proto::v1::{
-    BackupConsistency, BackupDisk, RepositoryAccess, VmBackup, VmSpec, WorkerBackup, WorkerReady,
+    BackupConsistency, BackupDisk, BackupJobResult, Reason, RepositoryAccess, VmBackup, VmSpec, WorkerBackup,
+    WorkerReady,
 };
 use drover_proto::{ApiError, Code};
 use prost::Message;
 use serde_json::json;
 
+use crate::format::damaged;
 use crate::format::id::{Id, random};
 use crate::format::pack::BlobKind;
 use crate::format::snapshot::{self, DISKS_MAX, Record, Snapshot, VM_BYTES_MAX};
@@ -43,7 +44,7 @@ pub fn take(
     request: &WorkerBackup,
     input: &mut impl Read,
     ready: impl FnOnce(WorkerReady),
-) -> Result<VmBackup, ApiError> {
+) -> Result<BackupJobResult, ApiError> {
     let vm = request.vm.clone().unwrap_or_default();
     if vm.encoded_len() > VM_BYTES_MAX || request.disks.len() > DISKS_MAX {
         return Err(invalid(format!(
@@ -52,9 +53,23 @@ pub fn take(
     }
     let prepare = |session: &mut Session| Parents::load(job, session);
     Session::run(job, access, prepare, |session, parents| {
-        let mut earlier = session.listing.backups.iter();
-        if let Some(done) = earlier.find(|listed| !request.job.is_empty() && listed.job == request.job) {
-            return Ok(done.backup.clone());
+        let earlier = &session.listing.backups;
+        let done = earlier
+            .iter()
+            .position(|listed| !request.job.is_empty() && listed.job == request.job);
+        let previous = earlier.get(done.map_or(0, |done| done + 1));
+        let mut result = BackupJobResult {
+            backup: done.map(|done| earlier[done].backup.clone()),
+            previous_backup: Some(
+                previous
+                    .map(|listed| listed.backup.id.clone())
+                    .unwrap_or_default(),
+            ),
+            damage: session.damage.clone().map(|cause| damaged(cause).into()),
+            ..BackupJobResult::default()
+        };
+        if done.is_some() {
+            return Ok(result);
         }
         let instant = Id(random()).to_string()[..32].to_owned();
         ready(WorkerReady {
@@ -65,6 +80,7 @@ pub fn take(
             } else {
                 String::new()
             },
+            knows_options: true,
         });
         let mut backup = Backup {
             request,
@@ -75,13 +91,15 @@ pub fn take(
             current: None,
             bytes_read: 0,
             has_full_read: false,
+            warnings: Vec::new(),
         };
         let consistency = backup.read_stream(job, input)?;
         // Check the packs after the stream has ended, so that the guest does not wait for the check.
         if backup.has_full_read {
             backup.parents.check_all_packs(job, &backup.session)?;
         }
-        backup.complete(consistency)
+        result.backup = Some(backup.complete(consistency)?);
+        Ok(result)
     })
 }
 
@@ -108,6 +126,7 @@ struct Backup<'a> {
     current: Option<DiskWriter>,
     bytes_read: u64,
     has_full_read: bool,
+    warnings: Vec<Reason>,
 }
 
 impl Backup<'_> {
@@ -123,6 +142,11 @@ impl Backup<'_> {
             let position = match (stream.next_frame().map_err(broken_stream)?, &mut self.current) {
                 (Frame::End(consistency), _) => {
                     self.finish_disk()?;
+                    self.warnings = stream
+                        .warnings()
+                        .iter()
+                        .map(|text| snapshot::warning(text))
+                        .collect();
                     job.progress.reach(total);
                     return Ok(consistency);
                 }
@@ -173,7 +197,7 @@ impl Backup<'_> {
             ))
         })?;
         // The kernel and initrd do not count as a full read, because every incremental backup sends them whole.
-        self.has_full_read |= header.extent != Extent::Changes && ![KERNEL_SLOT, INITRD_SLOT].contains(&slot);
+        self.has_full_read |= !trees::is_increment(header.extent) && !layout::is_image(slot);
         let builder = self.parents.builder_for(&header)?;
         let description = BackupDisk {
             slot,
@@ -181,6 +205,7 @@ impl Backup<'_> {
             size_bytes: header.size_bytes,
             full_read: header.full_read,
             untracked_blocks: 0,
+            blake3: announced.blake3.clone(),
         };
         let cipher = self.session.repository.cipher.clone();
         self.current = Some(DiskWriter::new(
@@ -224,6 +249,9 @@ impl Backup<'_> {
             vec![Node::file("vm.json", summary.len() as u64, vec![blob])],
         )?;
         snapshot.backup.consistency = consistency.into();
+        snapshot.backup.warnings = self.warnings;
+        let excluded = self.request.vm.iter().flat_map(|vm| &vm.excluded);
+        snapshot.backup.excluded = excluded.map(|disk| disk.volume.clone()).collect();
         snapshot.record = Record {
             job: self.request.job.clone(),
             instant: self.instant,

@@ -4,15 +4,14 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::mem;
 use std::rc::Rc;
 
-use drover_backup_protocol::stream::{DiskHeader, Extent};
+use drover_backup_protocol::stream::DiskHeader;
 use drover_proto::v1::BackupDisk;
 use drover_proto::{ApiError, Code};
 
 use super::earlier::{EarlierDisk, Trees};
 use super::session::Session;
-use super::trees::TreeBuilder;
+use super::trees::{TreeBuilder, is_increment};
 use crate::catalog::{self, ListedBackup};
-use crate::format::damaged;
 use crate::format::id::Id;
 use crate::format::snapshot::Snapshot;
 use crate::index::{self, Index, Scope, StoredPacks};
@@ -110,7 +109,7 @@ impl Parents {
         let (slot, geometry) = (header.slot, Geometry(header.size_bytes));
         let base = self.base.remove(&slot);
         let base = base.filter(|base| base.geometry.span(Level::Block) == geometry.span(Level::Block));
-        if header.extent == Extent::Changes && base.is_none() {
+        if is_increment(header.extent) && base.is_none() {
             // Report damage if there is a base, so that the retry starts a new generation and the error does not recur.
             let code = if self.instant.is_empty() {
                 Code::InvalidArgument
@@ -142,12 +141,9 @@ fn disks(trees: &Trees, snapshot: Option<&Snapshot>) -> Result<StoredDisks, ApiE
         return Ok(StoredDisks::new());
     };
     let root = layout::read_root(&trees.reader, snapshot.tree)?;
-    let with_tree = |disk: &BackupDisk| match root.get(&layout::disk_name(disk.slot)) {
-        Some(tree) => Ok((disk.slot, (disk.clone(), *tree))),
-        None => Err(damaged(format!(
-            "backup {} lacks its disk {}",
-            snapshot.backup.id, disk.slot
-        ))),
+    let with_tree = |disk: &BackupDisk| {
+        let tree = layout::disk_tree(&root, &snapshot.backup.id, disk.slot)?;
+        Ok((disk.slot, (disk.clone(), tree)))
     };
     snapshot.backup.disks.iter().map(with_tree).collect()
 }

@@ -1,5 +1,6 @@
 //! Opens the newest repository generation for writing, and starts a new generation if it is damaged.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use drover_proto::v1::{RepositoryAccess, VmBackup};
@@ -9,10 +10,11 @@ use crate::catalog::{self, Listing};
 use crate::format::damaged;
 use crate::format::id::Id;
 use crate::format::snapshot::Snapshot;
+use crate::hints::Hint;
 use crate::job::Job;
 use crate::lock::Lock;
 use crate::repository::Repository;
-use crate::store::FileKind;
+use crate::store::{FileKind, Store};
 use crate::writer::Writer;
 
 /// A locked repository.
@@ -26,6 +28,10 @@ pub struct Session {
     pub damage: Option<String>,
     sequence: u64,
     checkpoints: Vec<Id>,
+    /// All snapshot files, after this session's own changes.
+    snapshot_ids: BTreeSet<Id>,
+    store: Arc<dyn Store>,
+    access: RepositoryAccess,
 }
 
 impl Session {
@@ -74,7 +80,8 @@ impl Session {
         let lock = Lock::acquire(&repository, job.timing.lock)?;
         let lock =
             lock.ok_or_else(|| damaged(format!("a prune has left repository {} locked", repository.path)))?;
-        let mut listing = catalog::list(&repository)?;
+        let snapshot_ids = catalog::snapshot_ids(&repository)?;
+        let mut listing = catalog::read(&repository, &snapshot_ids)?;
         if let Some(problem) = listing.problems.pop() {
             return Err(problem);
         }
@@ -95,6 +102,9 @@ impl Session {
             listing,
             indexes,
             damage,
+            snapshot_ids,
+            store: job.store.clone(),
+            access: access.clone(),
         })
     }
 
@@ -115,8 +125,18 @@ impl Session {
             if self.repository.delete(FileKind::Snapshot, checkpoint).is_err() {
                 break;
             }
+            self.snapshot_ids.remove(&checkpoint);
         }
-        self.checkpoints.extend(is_checkpoint.then_some(id));
+        self.snapshot_ids.insert(id);
+        if is_checkpoint {
+            self.checkpoints.push(id);
+        } else {
+            let hint = Hint {
+                generation: backup.generation,
+                newest: id,
+            };
+            hint.save(&*self.store, &self.access, &self.snapshot_ids);
+        }
         Ok(backup)
     }
 }

@@ -16,6 +16,11 @@ use crate::format::pack::BlobKind;
 use crate::layout::{self, Geometry, Level, Zeros};
 use crate::writer::Writer;
 
+/// Whether the ranges that the stream leaves out are those of the base.
+pub fn is_increment(extent: Extent) -> bool {
+    matches!(extent, Extent::Changes | Extent::SliceAudit)
+}
+
 pub struct TreeBuilder {
     pub geometry: Geometry,
     pub extent: Extent,
@@ -68,13 +73,13 @@ impl TreeBuilder {
     /// Appends the range up to `end`, which the stream has left out.
     pub fn skip_to(&mut self, writer: &mut Writer, end: u64) -> Result<(), ApiError> {
         match self.extent {
-            Extent::Changes => self.fill(writer, end, Filling::Base),
+            Extent::Changes | Extent::SliceAudit => self.fill(writer, end, Filling::Base),
             Extent::Whole | Extent::Audit => self.add_zeros(writer, end, false),
         }
     }
 
     fn is_untracked(&mut self, level: Level, id: Id, marked: bool) -> Result<bool, ApiError> {
-        Ok(self.extent == Extent::Audit
+        Ok(matches!(self.extent, Extent::Audit | Extent::SliceAudit)
             && !marked
             && self.base.id(level, self.offset)?.is_some_and(|old| old != id))
     }

@@ -19,6 +19,14 @@ pub fn damaged(message: impl Into<String>) -> ApiError {
     ApiError::new(Code::BackupDamaged, message)
 }
 
+/// Moves damage into the inner result, so that `?` passes on only the other errors.
+pub fn split_damage<T>(result: Result<T, ApiError>) -> Result<Result<T, ApiError>, ApiError> {
+    match result {
+        Err(error) if error.code != Code::BackupDamaged => Err(error),
+        result => Ok(result),
+    }
+}
+
 pub fn to_json(value: &impl Serialize) -> Vec<u8> {
     serde_json::to_vec(value).expect("the format's types have only strings as keys")
 }

@@ -3,8 +3,9 @@
 use std::collections::BTreeSet;
 
 use drover_backup_protocol::DISK_BYTES_MAX;
-use drover_proto::ApiError;
-use drover_proto::v1::{BackedUpVm, VmBackup};
+use drover_proto::backups::WARNINGS_MAX;
+use drover_proto::v1::{BackedUpVm, Reason, VmBackup};
+use drover_proto::{ApiError, Code};
 use prost::Message;
 use serde::{Deserialize, Serialize};
 
@@ -118,7 +119,17 @@ impl Snapshot {
         for disk in &mut backup.disks {
             make_printable(&mut disk.name, NAME_CHARACTERS_MAX);
             make_printable(&mut disk.full_read, REASON_CHARACTERS_MAX);
+            if Id::parse(&disk.blake3).is_none() {
+                disk.blake3.clear();
+            }
         }
+        backup.excluded.truncate(DISKS_MAX);
+        for name in &mut backup.excluded {
+            make_printable(name, NAME_CHARACTERS_MAX);
+        }
+        let warnings = backup.warnings.iter().take(WARNINGS_MAX);
+        backup.warnings = warnings.map(|stored| warning(&stored.message)).collect();
+        (backup.protected, backup.damage) = (false, None);
         (backup.id, backup.store, backup.uuid) = Default::default();
         Ok(Some(Self { tree, backup, record }))
     }
@@ -127,6 +138,13 @@ impl Snapshot {
     pub fn vm(&self) -> Result<BackedUpVm, ApiError> {
         decode_message(&self.record.vm, VM_BYTES_MAX)
     }
+}
+
+/// An entry of `VmBackup.warnings`.
+pub fn warning(text: &str) -> Reason {
+    let mut message = text.to_owned();
+    make_printable(&mut message, REASON_CHARACTERS_MAX);
+    ApiError::new(Code::BackupDegraded, message).into()
 }
 
 fn decode_message<M: Message + Default>(bytes: &[u8], bytes_max: usize) -> Result<M, ApiError> {

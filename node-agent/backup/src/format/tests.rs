@@ -1,7 +1,7 @@
 //! Tests the decoders with hostile input.
 
 use drover_proto::Code;
-use drover_proto::v1::{BackupDisk, VmBackup};
+use drover_proto::v1::{BackupDisk, Reason, VmBackup};
 use proptest::prelude::*;
 use proptest::test_runner::RngSeed;
 use serde_json::Value;
@@ -22,7 +22,13 @@ fn snapshot(name: &str) -> Snapshot {
     let disk = BackupDisk {
         name: name.into(),
         full_read: name.into(),
+        blake3: name.into(),
         ..BackupDisk::default()
+    };
+    let reason = Reason {
+        code: name.into(),
+        message: name.into(),
+        details: name.into(),
     };
     Snapshot {
         tree: Id::of(b"tree"),
@@ -31,6 +37,10 @@ fn snapshot(name: &str) -> Snapshot {
             policy: name.into(),
             labels: vec![name.into()],
             disks: vec![disk],
+            excluded: vec![name.into()],
+            warnings: vec![reason.clone(); 5],
+            protected: true,
+            damage: Some(reason),
             ..VmBackup::default()
         },
         record: Record::default(),
@@ -120,7 +130,11 @@ proptest! {
     fn snapshot_decode_sanitizes_and_truncates_text_fields(name in "(?s).{0,600}") {
         let backup = Snapshot::decode(&snapshot(&name).encode()).unwrap().unwrap().backup;
         let disk = &backup.disks[0];
-        for text in [&backup.vm, &backup.policy, &backup.labels[0], &disk.name, &disk.full_read] {
+        let warning = &backup.warnings[0];
+        prop_assert!(backup.warnings.len() == 4 && warning.code == "backup_degraded" && warning.details.is_empty());
+        prop_assert!(!backup.protected && backup.damage.is_none() && disk.blake3.is_empty());
+        let names = [&backup.vm, &backup.policy, &backup.labels[0], &backup.excluded[0], &disk.name];
+        for text in names.into_iter().chain([&disk.full_read, &warning.message]) {
             prop_assert!(text.len() <= 512 && text.bytes().all(|byte| (b' '..=b'~').contains(&byte)));
         }
     }

@@ -4,6 +4,7 @@ use std::collections::HashMap;
 
 use drover_proto::ApiError;
 
+use super::table::Location;
 use crate::format::id::Id;
 use crate::format::pack::IndexedPack;
 use crate::repository::Repository;
@@ -16,6 +17,12 @@ impl StoredPacks {
     /// Lists the stored packs. Call this after listing the index files, because another writer may add packs.
     pub fn list(repository: &Repository) -> Result<Self, ApiError> {
         Ok(Self(repository.list(FileKind::Pack)?.into_iter().collect()))
+    }
+
+    /// Whether the listing has a pack that is long enough for this blob.
+    pub fn contain(&self, blob: &Location) -> bool {
+        let end = u64::from(blob.offset) + u64::from(blob.length);
+        self.0.get(&blob.pack).is_some_and(|stored| *stored >= end)
     }
 
     /// Fails with `backup_damaged` if the pack is missing or too short.

@@ -4,7 +4,7 @@
 //! are merged, and only the first key of each page stays in memory. A lookup then reads one page.
 
 use std::cmp::Reverse;
-use std::collections::BinaryHeap;
+use std::collections::{BTreeSet, BinaryHeap};
 use std::fs::File;
 use std::io::{self, BufReader, BufWriter, Read, Write};
 use std::os::unix::fs::FileExt;
@@ -17,6 +17,8 @@ use crate::format::id::Id;
 /// Number of entries sorted in memory per run (15 MiB).
 pub const RUN_ENTRIES: usize = 1 << 18;
 const PAGE_ENTRIES: usize = 128;
+/// Maximum number of entries of one blob that are read. Each backup may store the trees of empty ranges again.
+const COPIES_MAX: usize = 1 << 16;
 /// Half of the ID suffices as a key, because each blob's content is compared with its whole ID.
 const KEY_BYTES: usize = 16;
 const ENTRY_BYTES: usize = KEY_BYTES + 32 + 3 * 4;
@@ -176,33 +178,83 @@ impl Read for ReadAt<'_> {
 }
 
 impl Table {
-    /// The location of the blob `id`; an arbitrary one if the blob is stored more than once.
-    pub fn get(&self, id: Id) -> io::Result<Option<Location>> {
+    /// The position and location of the first entry for the blob `id`.
+    pub fn get(&self, id: Id) -> io::Result<Option<(usize, Location)>> {
+        let mut found = None;
+        self.visit(id, 1, |position, location| found = Some((position, location)))?;
+        Ok(found)
+    }
+
+    /// All locations of the blob `id`.
+    pub fn copies(&self, id: Id) -> io::Result<BTreeSet<Location>> {
+        let mut found = BTreeSet::new();
+        self.visit(id, COPIES_MAX, |_, location| found.extend([location]))?;
+        Ok(found)
+    }
+
+    /// Visits at most `left` entries of a blob.
+    fn visit(&self, id: Id, mut left: usize, mut visitor: impl FnMut(usize, Location)) -> io::Result<()> {
         let wanted = key(&id.0);
-        let search = |entries: &[Entry]| {
-            let position = entries.binary_search_by_key(&wanted, |entry| key(entry));
-            position.ok().map(|position| Location::of(&entries[position]))
+        // Searches entries from the position `first` on, and returns whether more are wanted.
+        let mut search = |first: usize, entries: &[Entry]| {
+            let start = entries.partition_point(|entry| key(entry) < wanted);
+            let equal = entries[start..].iter().take_while(|entry| key(*entry) == wanted);
+            for (position, entry) in (first + start..).zip(equal.take(left)) {
+                visitor(position, Location::of(entry));
+                left -= 1;
+            }
+            left > 0
         };
         match self {
-            Self::InMemory(entries) => Ok(search(entries)),
+            Self::InMemory(entries) => {
+                search(0, entries);
+            }
             Self::InFile {
                 file,
                 entries,
                 first_keys,
             } => {
-                let first = first_keys.partition_point(|key| *key <= wanted).saturating_sub(1) * PAGE_ENTRIES;
-                let mut page = [[0; ENTRY_BYTES]; PAGE_ENTRIES];
-                let page = &mut page[..PAGE_ENTRIES.min(entries - first)];
-                file.read_exact_at(page.as_flattened_mut(), (first * ENTRY_BYTES) as u64)?;
-                Ok(search(page))
+                let start = first_keys.partition_point(|key| *key < wanted).saturating_sub(1);
+                for number in start..first_keys.partition_point(|key| *key <= wanted) {
+                    let first = number * PAGE_ENTRIES;
+                    let mut page = [[0; ENTRY_BYTES]; PAGE_ENTRIES];
+                    let page = &mut page[..PAGE_ENTRIES.min(entries - first)];
+                    file.read_exact_at(page.as_flattened_mut(), (first * ENTRY_BYTES) as u64)?;
+                    if !search(first, page) {
+                        break;
+                    }
+                }
             }
         }
+        Ok(())
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn all_copies_are_found_across_pages() {
+        let id = |number: u32| Id::of(&(number % 5).to_le_bytes());
+        let location = |offset| Location {
+            pack: id(0),
+            offset,
+            length: 1,
+            uncompressed_length: 0,
+        };
+        for run_entries in [100, 2000] {
+            let mut builder = TableBuilder::new(std::env::temp_dir(), run_entries);
+            for number in 0..1500 {
+                builder.add(id(number), &location(number)).unwrap();
+            }
+            let table = builder.finish().unwrap();
+            for first in 0..5 {
+                let expected: BTreeSet<_> = (first..1500).step_by(5).map(location).collect();
+                assert_eq!(table.copies(id(first)).unwrap(), expected);
+            }
+        }
+    }
 
     #[test]
     fn lookups_are_exact_in_memory_and_in_the_scratch_file() {
@@ -226,7 +278,7 @@ mod tests {
             );
             for number in 0..count + 500 {
                 assert_eq!(
-                    table.get(id(number)).unwrap(),
+                    table.get(id(number)).unwrap().map(|(_, found)| found),
                     (number < count).then(|| location(number))
                 );
             }

@@ -29,8 +29,14 @@ use super::limits::{self, SpaceFloor};
 use crate::format::snapshot::make_printable;
 use crate::store::{FileKind, Location, Store};
 
-/// The arguments of `timeout`. Two days are enough to verify 8 TiB at 50 MiB/s.
-const TIMEOUT: [&str; 3] = ["--signal=INT", "--kill-after=20s", "48h"];
+/// Time limit of a run. Two days are enough to verify 8 TiB at 50 MiB/s.
+const TIME_MAX: Duration = Duration::from_secs(48 * 3600);
+/// Time in which an interrupted restic may remove its lock.
+const GRACE_MAX: Duration = Duration::from_secs(20);
+/// Size of the end of a successful run's output that is returned.
+const RESULT_BYTES_MAX: usize = 64 << 10;
+/// The beginning of Go's messages about a certificate that it rejects.
+const BAD_CERTIFICATE: &str = "x509:";
 /// A shell script that records restic's process ID, which its lock names, and limits its memory. `ulimit` fails only if a
 /// lower limit is in force.
 const LAUNCHER: &str = r#"echo $$ > "$HOME/pid"; ulimit -d "$MEMORY_KIB" 2>/dev/null; exec restic "$@""#;
@@ -51,7 +57,13 @@ const INHERITED: [&str; 9] = [
     "NO_PROXY",
 ];
 /// Lower-case phrases of restic's messages, with their error code and remedy. The first match wins.
-const CAUSES: [(&[&str], Code, &str); 4] = [
+const CAUSES: [(&[&str], Code, &str); 5] = [
+    (
+        &[BAD_CERTIFICATE],
+        Code::StoreRefused,
+        "restic needs a certificate that is in date and names the URL's host, so use a name of the certificate in the URL, \
+         or give the server a new certificate",
+    ),
     (
         &["out of memory", "cannot allocate memory", "pthread_create failed"],
         Code::BackupInterrupted,
@@ -77,22 +89,22 @@ const CAUSES: [(&[&str], Code, &str); 4] = [
 ];
 
 /// One repository, and how restic reaches it.
-pub(super) struct Restic<'a> {
-    pub(super) access: &'a StoreAccess,
-    pub(super) store: &'a dyn Store,
-    pub(super) repository: String,
-    pub(super) password: &'a str,
-    pub(super) scratch: &'a Path,
+pub(crate) struct Restic<'a> {
+    pub(crate) access: &'a StoreAccess,
+    pub(crate) store: &'a dyn Store,
+    pub(crate) repository: String,
+    pub(crate) password: &'a str,
+    pub(crate) scratch: &'a Path,
 }
 
 /// A failed run of restic.
-pub(super) struct Failure {
+pub(crate) struct Failure {
     /// restic's full output. It may contain secrets.
-    pub(super) output: String,
+    pub(crate) output: String,
     /// The error to report. Never `backup_damaged`, because restic's output alone does not prove damage.
-    pub(super) error: ApiError,
+    pub(crate) error: ApiError,
     /// The process ID that restic had.
-    pub(super) pid: Option<i32>,
+    pub(crate) pid: Option<i32>,
 }
 
 impl From<ApiError> for Failure {
@@ -132,23 +144,40 @@ fn pass_file(command: &mut Command, name: &str, content: &str) -> io::Result<()>
 
 impl Restic<'_> {
     /// Runs a subcommand. Stops it early if `is_hopeless` returns true for its output.
-    pub(super) fn run(&self, arguments: &[&str], is_hopeless: fn(&str) -> bool) -> Result<(), Failure> {
+    pub(crate) fn run(&self, arguments: &[&str], is_hopeless: fn(&str) -> bool) -> Result<(), Failure> {
+        self.run_within(TIME_MAX, arguments, is_hopeless).map(drop)
+    }
+
+    /// Runs a subcommand, and returns the end of its output.
+    pub(crate) fn output(&self, arguments: &[&str]) -> Result<String, Failure> {
+        self.run_within(TIME_MAX, arguments, |_| false)
+    }
+
+    /// Like [`Self::run`] and [`Self::output`]. After `time_max` it fails with `backup_interrupted`.
+    pub(crate) fn run_within(
+        &self,
+        time_max: Duration,
+        arguments: &[&str],
+        is_hopeless: fn(&str) -> bool,
+    ) -> Result<String, Failure> {
         let folder = tempfile::Builder::new()
             .prefix("restic-")
             .tempdir_in(self.scratch)
             .map_err(cannot_run)?;
         let log = tempfile::tempfile_in(folder.path()).map_err(cannot_run)?;
-        let mut command = self.command(folder.path())?;
+        let mut command = self.command(folder.path(), time_max)?;
         let mut child = self.start(command.args(arguments), &log).map_err(cannot_run)?;
         let watched = self.watch(&mut child, &log, is_hopeless);
         if !matches!(child.try_wait(), Ok(Some(_))) {
             let _ = kill(Pid::from_raw(child.id().cast_signed()), Signal::SIGINT);
         }
         let status = child.wait().map_err(cannot_run)?;
-        if watched? && status.success() {
-            return Ok(());
-        }
+        let has_succeeded = watched? && status.success();
         let output = read(&log).map_err(cannot_run)?;
+        if has_succeeded {
+            let start = output.len().saturating_sub(RESULT_BYTES_MAX);
+            return Ok(String::from_utf8_lossy(&output.as_bytes()[start..]).into_owned());
+        }
         let error = self.explain(arguments.first().copied().unwrap_or_default(), status, &output);
         let pid = std::fs::read_to_string(folder.path().join("pid")).ok();
         let pid = pid.and_then(|text| text.trim().parse().ok());
@@ -156,7 +185,7 @@ impl Restic<'_> {
     }
 
     /// Fails unless the store answers and has the repository.
-    pub(super) fn probe(&self) -> Result<(), ApiError> {
+    pub(crate) fn probe(&self) -> Result<(), ApiError> {
         let config = self
             .store
             .get(&self.repository, FileKind::Config, "config", 0..1)?;
@@ -169,13 +198,16 @@ impl Restic<'_> {
         })
     }
 
-    fn command(&self, folder: &Path) -> Result<Command, ApiError> {
+    fn command(&self, folder: &Path, time_max: Duration) -> Result<Command, ApiError> {
         let location = Location::of(self.access)?;
-        let mut repository = location.for_restic(&self.repository)?;
+        let mut repository = location.stored_for_restic(&self.store.stored_path(&self.repository)?)?;
         let credentials = self.access.credentials.clone().unwrap_or_default();
+        // For `timeout`, 0 would mean no limit.
+        let seconds = |time: Duration| format!("{}s", time.as_secs().max(1));
         let mut command = Command::new("timeout");
         command
-            .args(TIMEOUT)
+            .args(["--signal=INT", "--kill-after"])
+            .args([GRACE_MAX.min(time_max / 4), time_max].map(seconds))
             .args(["/bin/sh", "-c", LAUNCHER, "sh"])
             .env_clear();
         command.envs(
@@ -230,8 +262,8 @@ impl Restic<'_> {
             std::fs::write(&file, &store.ca_pem).map_err(cannot_run)?;
             command.arg("--cacert").arg(file);
         }
-        if self.access.bandwidth_mib_s > 0 {
-            let kib_s = self.access.bandwidth_mib_s.min(1 << 20) << 10;
+        if let Some(kib_s) = self.access.limit_kib_s() {
+            let kib_s = kib_s.min(1 << 30);
             command.args([
                 format!("--limit-upload={kib_s}"),
                 format!("--limit-download={kib_s}"),
@@ -264,6 +296,7 @@ impl Restic<'_> {
 
     /// Monitors the running restic. Returns true if it exited by itself.
     fn watch(&self, child: &mut Child, log: &File, is_hopeless: fn(&str) -> bool) -> Result<bool, ApiError> {
+        let is_hopeless = |output: &str| output.contains(BAD_CERTIFICATE) || is_hopeless(output);
         let (mut probed, mut seen_bytes) = (Instant::now(), 0);
         // Skip the space check for a folder store: it has no cache, and may share a full file system that needs the prune.
         let has_cache = !matches!(Location::of(self.access)?, Location::Folder(_));
@@ -292,19 +325,27 @@ impl Restic<'_> {
             let word = words.iter().find(|word| lower.contains(**word))?;
             Some((*word, *code, *remedy))
         });
+        let cause = cause.or_else(|| {
+            has_failed_upload(&lower).then_some((
+                "save(",
+                Code::StoreFull,
+                "the store is probably full, so add space",
+            ))
+        });
         let (word, code, remedy) = match status.code() {
             Some(126 | 127) => ("", Code::BackupUnsupported, "install the package restic"),
-            None | Some(124 | 137) => (
+            None | Some(124 | 137) if !output.contains(BAD_CERTIFICATE) => (
                 "",
                 Code::BackupInterrupted,
                 "it ran out of time or memory, or was killed",
             ),
-            _ => cause.unwrap_or(("error", Code::StoreUnreachable, "check the store, and try again")),
+            _ => cause.unwrap_or(("", Code::StoreUnreachable, "check the store, and try again")),
         };
         let mut lines = output.lines().filter(|line| !line.trim().is_empty());
-        let line = lines
-            .clone()
-            .find(|line| !word.is_empty() && line.to_lowercase().contains(word));
+        let mut words = [word, "fatal:", "error"]
+            .into_iter()
+            .filter(|word| !word.is_empty());
+        let line = words.find_map(|word| lines.clone().find(|line| line.to_lowercase().contains(word)));
         let mut line = line.or_else(|| lines.next_back()).unwrap_or_default().to_owned();
         let credentials = self.access.credentials.clone().unwrap_or_default();
         for secret in [
@@ -317,12 +358,8 @@ impl Restic<'_> {
                 line = line.replace(secret, "***");
             }
         }
-        // Redact whole URLs, because they may contain the password in an encoded form.
-        let words = line
-            .split(' ')
-            .map(|word| if word.contains("://") { "URL" } else { word });
-        let mut line = words.collect::<Vec<_>>().join(" ");
-        make_printable(&mut line, 300);
+        let mut line = line.split(' ').map(without_login).collect::<Vec<_>>().join(" ");
+        make_printable(&mut line, 400);
         ApiError::new(
             code,
             format!(
@@ -333,8 +370,56 @@ impl Restic<'_> {
     }
 }
 
+/// Whether restic's lower-case `output` has an upload that failed as it does on a full rclone or rest-server 0.10.
+fn has_failed_upload(output: &str) -> bool {
+    let answers = ["(400)", "(500)", "internal error"];
+    output
+        .lines()
+        .any(|line| line.contains("save(") && answers.iter().any(|answer| line.contains(answer)))
+}
+
+/// Removes the login from a URL, where the password may be in any encoding.
+fn without_login(word: &str) -> String {
+    let parts = word
+        .split_once("://")
+        .and_then(|(scheme, rest)| Some((scheme, rest.rsplit_once('@')?.1)));
+    parts.map_or_else(
+        || word.to_owned(),
+        |(scheme, address)| format!("{scheme}://{address}"),
+    )
+}
+
 fn read(log: &File) -> io::Result<String> {
     let mut bytes = vec![0; log.metadata()?.len().min(OUTPUT_BYTES_MAX) as usize];
     log.read_exact_at(&mut bytes, 0)?;
     Ok(String::from_utf8_lossy(&bytes).into_owned())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_failed_upload_suggests_a_full_store() {
+        let line = |call, status| {
+            format!(
+                "{call}(<data/1f>) returned error, retrying after 1s: server response unexpected: ({status})"
+            )
+        };
+        assert!(has_failed_upload(&line("save", 500)) && has_failed_upload(&line("save", 400)));
+        assert!(!has_failed_upload(&format!(
+            "{}\n{}",
+            line("load", 500),
+            line("save", 503)
+        )));
+    }
+
+    #[test]
+    fn a_url_loses_only_its_login() {
+        assert_eq!(
+            without_login("rest:https://me:a%2F+@b@nas/x"),
+            "rest:https://nas/x"
+        );
+        assert_eq!(without_login("https://nas/x"), "https://nas/x");
+    }
 }

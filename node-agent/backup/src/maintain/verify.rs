@@ -46,10 +46,7 @@ pub(super) fn check(restic: &Restic<'_>, subset: Option<&str>) -> Result<(), Api
     // A store that has lost its backing storage reports all files as missing, so rule that out.
     restic.probe()?;
     Err(damage.map_or(failure.error, |damage| {
-        damaged(format!(
-            "repository {} is damaged: {damage}; some of its backups may not restore, so take a new one, which reads everything",
-            restic.repository
-        ))
+        damaged(format!("repository {} is damaged: {damage}", restic.repository))
     }))
 }
 

@@ -1,14 +1,16 @@
-//! Name validation and bandwidth limiting for all kinds of store.
+//! The rules for all kinds of store: valid names, the layout, the setting `read_only`, and the bandwidth limit.
 
 use std::ops::Range;
-use std::sync::{Mutex, PoisonError};
+use std::sync::{Mutex, OnceLock, PoisonError};
 use std::time::{Duration, Instant};
 
-use drover_proto::v1::StoreAccess;
+use drover_proto::v1::{BackupStore, StoreAccess};
 use drover_proto::{ApiError, Code};
 
-use super::layout::{check_repository, is_component, is_hash};
-use super::{FileKind, ListedFile, Store, Title};
+use super::backend::Backend;
+use super::layout::{Layout, check_repository, is_hash};
+use super::unreadable::UnreadableFiles;
+use super::{FileKind, ListedFile, Store, Title, vm_list};
 
 /// Maximum size of one read, in bytes: twice the size of restic's largest packs.
 const READ_BYTES_MAX: u64 = 256 << 20;
@@ -16,40 +18,77 @@ const READ_BYTES_MAX: u64 = 256 << 20;
 const CREDIT_MAX: Duration = Duration::from_secs(1);
 
 /// A store wrapper that forwards only valid names and non-empty ranges, and never lists [`FileKind::Config`].
-pub(super) struct Checked {
-    store: Box<dyn Store>,
+pub(crate) struct Checked {
+    backend: Box<dyn Backend>,
     title: Title,
-    bandwidth_mib_s: u64,
+    unreadable: UnreadableFiles,
+    layout: OnceLock<Layout>,
+    writable: Result<(), ApiError>,
+    limit_kib_s: Option<u64>,
     /// When the transfers so far would finish if they ran at the bandwidth limit.
     paid_until: Mutex<Instant>,
 }
 
+/// Fails if the store is marked as read-only.
+pub(super) fn check_writable(access: &StoreAccess) -> Result<(), ApiError> {
+    if access.store.as_ref().is_some_and(BackupStore::read_only) {
+        let problem = "is read-only; change that with `ctl backup store set --no-read-only`";
+        return Err(Title::of(access).error(Code::StoreRefused, problem));
+    }
+    Ok(())
+}
+
 impl Checked {
-    pub(super) fn new(store: Box<dyn Store>, access: &StoreAccess) -> Self {
+    pub(super) fn new(backend: Box<dyn Backend>, access: &StoreAccess, retry_time: Duration) -> Self {
         Self {
-            store,
+            backend,
             title: Title::of(access),
-            bandwidth_mib_s: access.bandwidth_mib_s,
+            unreadable: UnreadableFiles::new(retry_time),
+            layout: OnceLock::new(),
+            writable: check_writable(access),
+            limit_kib_s: access.limit_kib_s(),
             paid_until: Mutex::new(Instant::now()),
         }
     }
 
-    fn pace(&self, bytes: usize) {
-        if self.bandwidth_mib_s == 0 {
-            return;
+    /// A store that looks empty is asked again next time, because its storage may only be away.
+    fn layout(&self) -> Result<Layout, ApiError> {
+        if let Some(layout) = self.layout.get() {
+            return Ok(*layout);
         }
+        Ok(match self.backend.detect_layout()? {
+            Some(found) => *self.layout.get_or_init(|| found),
+            None => self.backend.own_layout(),
+        })
+    }
+
+    /// Whether the store shows a VM in either layout. It needs no key check.
+    pub(crate) fn has_vms(&self) -> Result<bool, ApiError> {
+        let has = |layout| match vm_list::list(&*self.backend, layout) {
+            // A folder with neither VMs nor a key check is refused.
+            Err(error) if error.code == Code::StoreRefused => Ok(false),
+            listed => listed.map(|uuids| !uuids.unwrap_or_default().is_empty()),
+        };
+        Ok(has(Layout::Nested)? || has(Layout::Flat)?)
+    }
+
+    fn pace(&self, kind: FileKind, bytes: usize) {
+        // A lock must not become stale while it waits behind packs.
+        let Some(kib_s) = self.limit_kib_s.filter(|_| kind != FileKind::Lock) else {
+            return;
+        };
         let now = Instant::now();
         let mut paid_until = self.paid_until.lock().unwrap_or_else(PoisonError::into_inner);
-        let until = pay(*paid_until, now, bytes, self.bandwidth_mib_s);
+        let until = pay(*paid_until, now, bytes, kib_s);
         *paid_until = until;
         drop(paid_until);
         std::thread::sleep(until.saturating_duration_since(now));
     }
 }
 
-fn pay(paid_until: Instant, now: Instant, bytes: usize, mib_s: u64) -> Instant {
+fn pay(paid_until: Instant, now: Instant, bytes: usize, kib_s: u64) -> Instant {
     let start = paid_until.max(now.checked_sub(CREDIT_MAX).unwrap_or(now));
-    start + Duration::from_secs_f64(bytes as f64 / f64::from(1 << 20) / mib_s as f64)
+    start + Duration::from_secs_f64(bytes as f64 / 1024.0 / kib_s as f64)
 }
 
 fn check_file(repository: &str, kind: FileKind, name: &str) -> Result<(), ApiError> {
@@ -63,11 +102,15 @@ fn check_file(repository: &str, kind: FileKind, name: &str) -> Result<(), ApiErr
 impl Store for Checked {
     fn create(&self, repository: &str) -> Result<(), ApiError> {
         check_repository(repository)?;
-        self.store.create(repository)
+        self.writable.clone()?;
+        let layout = self.layout()?;
+        self.backend
+            .create(&self.layout.get_or_init(|| layout).stored(repository))
     }
 
     fn put(&self, repository: &str, kind: FileKind, name: &str, content: Vec<u8>) -> Result<(), ApiError> {
         check_file(repository, kind, name)?;
+        self.writable.clone()?;
         // Never overwrite `config`, which would make the repository unreadable. All other files are content-addressed.
         if kind == FileKind::Config {
             let stored = self.get(repository, kind, name, 0..content.len() as u64 + 1)?;
@@ -76,8 +119,9 @@ impl Store for Checked {
                 return Err(self.title.error(Code::StoreRefused, problem));
             }
         }
-        self.pace(content.len());
-        self.store.put(repository, kind, name, content)
+        self.pace(kind, content.len());
+        self.backend
+            .put(&self.stored_path(repository)?, kind, name, content)
     }
 
     fn get(
@@ -91,12 +135,16 @@ impl Store for Checked {
         let wanted = range.end.saturating_sub(range.start).min(READ_BYTES_MAX);
         // Clamp the offset above any real file size, because servers and the kernel treat offsets as signed.
         let start = range.start.min(1 << 40);
-        let mut content = self
-            .store
-            .get(repository, kind, name, start..start + wanted.max(1))?;
+        let mut content = self.unreadable.get(
+            &*self.backend,
+            &self.stored_path(repository)?,
+            kind,
+            name,
+            &(start..start + wanted.max(1)),
+        )?;
         if let Some(content) = &mut content {
             content.truncate(wanted as usize);
-            self.pace(content.len());
+            self.pace(kind, content.len());
         }
         Ok(content)
     }
@@ -106,7 +154,7 @@ impl Store for Checked {
         if kind == FileKind::Config {
             return Ok(Vec::new());
         }
-        let mut files = self.store.list(repository, kind)?;
+        let mut files = self.backend.list(&self.stored_path(repository)?, kind)?;
         files.retain(|file| is_hash(&file.name));
         files.sort_unstable_by(|a, b| a.name.cmp(&b.name));
         files.dedup_by(|a, b| a.name == b.name);
@@ -115,20 +163,26 @@ impl Store for Checked {
 
     fn delete(&self, repository: &str, kind: FileKind, name: &str) -> Result<(), ApiError> {
         check_file(repository, kind, name)?;
-        self.store.delete(repository, kind, name)
+        self.writable.clone()?;
+        self.backend.delete(&self.stored_path(repository)?, kind, name)
     }
 
     fn register_vm(&self, uuid: &str) -> Result<(), ApiError> {
         check_repository(uuid)?;
-        self.store.register_vm(uuid)
+        self.writable.clone()?;
+        vm_list::register(&*self.backend, self.layout()?, uuid)
     }
 
     fn list_vms(&self) -> Result<Vec<String>, ApiError> {
-        let mut uuids = self.store.list_vms()?;
-        uuids.retain(|uuid| is_component(uuid));
-        uuids.sort_unstable();
-        uuids.dedup();
-        Ok(uuids)
+        vm_list::list(&*self.backend, self.layout()?)?.ok_or_else(|| {
+            let problem = "was created in a folder or a bucket, so a REST server cannot list its VMs; \
+                           add its files as a folder or through S3";
+            self.title.error(Code::StoreRefused, problem)
+        })
+    }
+
+    fn stored_path(&self, repository: &str) -> Result<String, ApiError> {
+        Ok(self.layout()?.stored(repository))
     }
 }
 
@@ -140,8 +194,8 @@ mod tests {
     fn transfers_share_the_bandwidth_with_one_second_of_burst() {
         let start = Instant::now();
         let at = |seconds| start + Duration::from_secs(seconds);
-        assert_eq!(pay(start, start, 16 << 20, 4), at(4));
-        assert_eq!(pay(at(4), start, 16 << 20, 4), at(8));
-        assert_eq!(pay(at(8), at(100), 16 << 20, 4), at(103));
+        assert_eq!(pay(start, start, 16 << 20, 4096), at(4));
+        assert_eq!(pay(at(4), start, 16 << 20, 4096), at(8));
+        assert_eq!(pay(at(8), at(100), 16 << 20, 4096), at(103));
     }
 }

@@ -15,8 +15,9 @@ use std::time::Duration;
 use drover_proto::v1::StoreAccess;
 use drover_proto::{ApiError, Code};
 
-use super::layout::{self, ENTRIES_MAX, KEY_CHECK, VMS};
-use super::{FileKind, ListedFile, Store, Title};
+use super::backend::{Backend, may_be_unreadable};
+use super::layout::{self, ENTRIES_MAX, KEY_CHECK, Layout};
+use super::{FileKind, ListedFile, Title};
 
 /// Timeout of one call, after which the file system counts as hung.
 const CALL_TIME_MAX: Duration = Duration::from_secs(180);
@@ -50,11 +51,24 @@ impl Folder {
         }
     }
 
-    /// Runs `work` on `path` in a separate thread, because a hung mount may block it forever.
+    /// Runs `work` on `path`. Only the key check itself can be used in a folder that lacks it.
     fn call<T: Send + 'static>(
         &self,
         path: String,
         work: impl FnOnce(&Root, &Path) -> io::Result<T> + Send + 'static,
+    ) -> Result<T, ApiError> {
+        self.in_thread(move |root| {
+            if !path.starts_with(KEY_CHECK) {
+                root.require_key_check()?;
+            }
+            work(root, &root.path.join(path))
+        })
+    }
+
+    /// Runs `work` in a separate thread, because a hung mount may block it forever.
+    fn in_thread<T: Send + 'static>(
+        &self,
+        work: impl FnOnce(&Root) -> io::Result<T> + Send + 'static,
     ) -> Result<T, ApiError> {
         let hung = || {
             let (seconds, root) = (self.call_time_max.as_secs(), self.root.display());
@@ -64,12 +78,10 @@ impl Folder {
         if self.has_hung.load(Ordering::Relaxed) {
             return Err(hung());
         }
-        let (root, path) = (self.root.clone(), PathBuf::from(path));
+        let path = self.root.clone();
         let (sender, receiver) = mpsc::channel();
         let thread = std::thread::Builder::new().spawn(move || {
-            let needs_key_check = !path.starts_with(KEY_CHECK);
-            let outcome =
-                Root::open(root, needs_key_check).and_then(|root| work(&root, &root.path.join(path)));
+            let outcome = fs::metadata(&path).and_then(|metadata| work(&Root { path, metadata }));
             let _ = sender.send(outcome);
         });
         thread.map_err(|error| self.explain(&error))?;
@@ -105,13 +117,12 @@ impl Folder {
 }
 
 impl Root {
-    fn open(path: PathBuf, needs_key_check: bool) -> io::Result<Self> {
-        let metadata = fs::metadata(&path)?;
-        if needs_key_check && !path.join(KEY_CHECK).try_exists()? {
-            let text = format!("it has no folder {KEY_CHECK}, so it is not the store");
-            return Err(io::Error::new(ErrorKind::NotFound, text));
+    fn require_key_check(&self) -> io::Result<()> {
+        if self.path.join(KEY_CHECK).try_exists()? || self.path.join(Layout::Flat.key_check()).try_exists()? {
+            return Ok(());
         }
-        Ok(Self { path, metadata })
+        let text = format!("it has no folder {KEY_CHECK}, so it is not the store");
+        Err(io::Error::new(ErrorKind::NotFound, text))
     }
 
     /// Sets the ownership and `mode` of `file`. Ignores failures, because file systems such as SMB support neither.
@@ -151,6 +162,19 @@ impl Root {
         file.persist(path).map_err(|failure| failure.error)?;
         sync_folder(folder)
     }
+}
+
+fn read(path: &Path, range: &Range<u64>) -> io::Result<Option<Vec<u8>>> {
+    let Some(mut file) = if_exists(File::open(path))? else {
+        return Ok(None);
+    };
+    let bytes = range.end.min(file.metadata()?.len()).saturating_sub(range.start);
+    let mut content = Vec::with_capacity(bytes as usize);
+    if bytes > 0 {
+        file.seek(SeekFrom::Start(range.start))?;
+        file.take(bytes).read_to_end(&mut content)?;
+    }
+    Ok(Some(content))
 }
 
 fn sync_folder(folder: &Path) -> io::Result<()> {
@@ -212,19 +236,24 @@ fn push_bounded<T>(list: &mut Vec<T>, entry: T) -> io::Result<()> {
 impl Folder {
     /// Deletes the temporary files that dead workers have left in the repositories of `folder`.
     pub(super) fn remove_leftovers(&self, folder: &str) -> Result<(), ApiError> {
-        self.call(folder.to_owned(), |_, folder| {
-            visit_files(folder, 3, &mut |name, entry, metadata| {
-                let age = metadata.modified()?.elapsed().unwrap_or_default();
-                if name.starts_with(TEMPORARY) && age > TEMPORARY_AGE_MAX {
-                    if_exists(fs::remove_file(entry.path()))?;
-                }
-                Ok(())
-            })
-        })
+        let layout = self.detect_layout()?.unwrap_or(self.own_layout());
+        let prefix = layout.stored(&format!("{folder}/"));
+        for generation in self.folders(&prefix)?.unwrap_or_default() {
+            self.call(format!("{prefix}{generation}"), |_, repository| {
+                visit_files(repository, 2, &mut |name, entry, metadata| {
+                    let age = metadata.modified()?.elapsed().unwrap_or_default();
+                    if name.starts_with(TEMPORARY) && age > TEMPORARY_AGE_MAX {
+                        if_exists(fs::remove_file(entry.path()))?;
+                    }
+                    Ok(())
+                })
+            })?;
+        }
+        Ok(())
     }
 }
 
-impl Store for Folder {
+impl Backend for Folder {
     fn create(&self, repository: &str) -> Result<(), ApiError> {
         self.call(repository.to_owned(), |root, repository| {
             use FileKind::{Index, Key, Lock, Pack, Snapshot};
@@ -247,17 +276,15 @@ impl Store for Folder {
         name: &str,
         range: Range<u64>,
     ) -> Result<Option<Vec<u8>>, ApiError> {
-        self.call(layout::path(repository, kind, name), move |_, path| {
-            let Some(mut file) = if_exists(File::open(path))? else {
-                return Ok(None);
-            };
-            let bytes = range.end.min(file.metadata()?.len()).saturating_sub(range.start);
-            let mut content = Vec::with_capacity(bytes as usize);
-            if bytes > 0 {
-                file.seek(SeekFrom::Start(range.start))?;
-                file.take(bytes).read_to_end(&mut content)?;
+        let content = self.call(layout::path(repository, kind, name), move |_, path| {
+            Ok(read(path, &range))
+        })?;
+        content.map_err(|error| {
+            let mut error = self.explain(&error);
+            if error.code == Code::StoreUnreachable && may_be_unreadable(kind) {
+                error.code = Code::BackupDamaged;
             }
-            Ok(Some(content))
+            error
         })
     }
 
@@ -289,21 +316,21 @@ impl Store for Folder {
         )
     }
 
-    fn register_vm(&self, uuid: &str) -> Result<(), ApiError> {
-        self.call(format!("{VMS}/{uuid}"), Root::create_folder)
-    }
-
-    fn list_vms(&self) -> Result<Vec<String>, ApiError> {
-        self.call(VMS.to_owned(), |_, folder| {
-            let mut uuids = Vec::new();
-            visit(folder, |name, _, metadata| {
-                if metadata.is_dir() {
-                    push_bounded(&mut uuids, name)
-                } else {
-                    Ok(())
+    fn folders(&self, prefix: &str) -> Result<Option<Vec<String>>, ApiError> {
+        let prefix = prefix.to_owned();
+        self.in_thread(move |root| {
+            let (parent, start) = prefix.rsplit_once('/').unwrap_or(("", prefix.as_str()));
+            let mut endings = Vec::new();
+            visit(&root.path.join(parent), |name, _, metadata| {
+                match name.strip_prefix(start) {
+                    Some(ending) if metadata.is_dir() => push_bounded(&mut endings, ending.to_owned()),
+                    _ => Ok(()),
                 }
             })?;
-            Ok(uuids)
+            if endings.is_empty() {
+                root.require_key_check()?;
+            }
+            Ok(Some(endings))
         })
     }
 }

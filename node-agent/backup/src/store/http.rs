@@ -10,19 +10,21 @@ use drover_http::{Client, HttpError, Proxies, Session, trusting_pem};
 use drover_proto::v1::StoreAccess;
 use drover_proto::{ApiError, Code};
 use hyper::body::Bytes;
-use hyper::header::RETRY_AFTER;
+use hyper::header::{CONTENT_RANGE, RETRY_AFTER};
 use hyper::{Method, Request, Response, StatusCode};
 use tokio::runtime::Runtime;
 use url::Url;
 
 use super::Title;
+use super::backend::may_be_unreadable;
+use super::interface::FileKind;
 
-/// Timeout of a request without data. The transfer time at [`BYTES_PER_SECOND_MIN`] is added for data.
-const REQUEST_TIME_MAX: Duration = Duration::from_secs(30);
-const BYTES_PER_SECOND_MIN: u64 = 64 << 10;
-const TRANSFER_TIME_MAX: Duration = Duration::from_secs(600);
+/// How long a request may move no byte. A transfer that makes progress has no time limit.
+const STALL_MAX: Duration = Duration::from_secs(120);
+/// The same for a server that has never answered.
+const FIRST_STALL_MAX: Duration = Duration::from_secs(30);
 /// How long a request is retried after its first failure. This outlasts the restart of a server.
-const RETRY_TIME_MAX: Duration = Duration::from_secs(120);
+pub(crate) const RETRY_TIME_MAX: Duration = Duration::from_secs(120);
 /// Retry time for a server that has never answered, whose address is probably wrong.
 const FIRST_RETRY_TIME_MAX: Duration = Duration::from_secs(1);
 const PAUSE_MIN: Duration = Duration::from_millis(100);
@@ -38,6 +40,8 @@ pub(super) struct Call {
     pub(super) headers: Vec<(&'static str, String)>,
     pub(super) body: Bytes,
     pub(super) answer_bytes_max: usize,
+    /// Whether an I/O error of the server ends the call at once, with `backup_damaged`.
+    reports_io_errors: bool,
 }
 
 impl Call {
@@ -62,6 +66,14 @@ impl Call {
             .header("range", format!("bytes={}-{}", range.start, range.end - 1))
     }
 
+    /// Like [`Self::get_range`], with the errors of `Backend::get`.
+    pub(super) fn get_file(kind: FileKind, range: &Range<u64>) -> Self {
+        Self {
+            reports_io_errors: may_be_unreadable(kind),
+            ..Self::get_range(range)
+        }
+    }
+
     pub(super) fn header(mut self, name: &'static str, value: impl Into<String>) -> Self {
         self.headers.push((name, value.into()));
         self
@@ -71,11 +83,6 @@ impl Call {
         self.body = body.into();
         self
     }
-
-    fn time_max(&self) -> Duration {
-        let bytes = (self.body.len() + self.answer_bytes_max) as u64;
-        REQUEST_TIME_MAX + Duration::from_secs(bytes / BYTES_PER_SECOND_MIN).min(TRANSFER_TIME_MAX)
-    }
 }
 
 pub(super) struct Server {
@@ -83,6 +90,7 @@ pub(super) struct Server {
     session: Session,
     runtime: Runtime,
     has_answered: AtomicBool,
+    retry_time: Duration,
     /// Recognises the protocol's own temporary failures.
     is_temporary: fn(&Response<Bytes>) -> bool,
 }
@@ -90,6 +98,7 @@ pub(super) struct Server {
 impl Server {
     pub(super) fn new(
         access: &StoreAccess,
+        retry_time: Duration,
         is_temporary: fn(&Response<Bytes>) -> bool,
     ) -> Result<Self, ApiError> {
         let title = Title::of(access);
@@ -113,6 +122,7 @@ impl Server {
             session: Session::new(Client { tls, proxies }),
             runtime,
             has_answered: AtomicBool::new(false),
+            retry_time,
             is_temporary,
         })
     }
@@ -124,6 +134,14 @@ impl Server {
         let mut pause = PAUSE_MIN;
         loop {
             let outcome = self.attempt(call, &url());
+            if call.reports_io_errors
+                && let Some(symptom) = io_error(&outcome)
+            {
+                return Err(self.title.error(
+                    Code::BackupDamaged,
+                    format!("{symptom}; check the server's log and disks"),
+                ));
+            }
             let wished = match &outcome {
                 Ok(answer) => {
                     self.has_answered.store(true, Ordering::Relaxed);
@@ -137,7 +155,7 @@ impl Server {
             };
             let has_answered = self.has_answered.load(Ordering::Relaxed);
             let patience = if has_answered {
-                RETRY_TIME_MAX
+                self.retry_time
             } else {
                 FIRST_RETRY_TIME_MAX
             };
@@ -147,7 +165,12 @@ impl Server {
             // Add jitter, so that throttled hosts do not all retry at once.
             let percent = 50 + RandomState::new().hash_one(()) % 51;
             let jittered = pause * percent as u32 / 100;
-            std::thread::sleep(jittered.max(wished.unwrap_or_default()).min(PAUSE_MAX));
+            std::thread::sleep(
+                jittered
+                    .max(wished.unwrap_or_default())
+                    .min(PAUSE_MAX)
+                    .min(patience),
+            );
             pause = (pause * 2).min(PAUSE_MAX);
         }
         .map_err(|error| {
@@ -174,8 +197,15 @@ impl Server {
         let request = request.body(call.body.clone());
         let request = request.map_err(|error| HttpError::Request(error.to_string()))?;
         let bytes_max = call.answer_bytes_max.max(ERROR_BYTES_MAX);
-        self.runtime
-            .block_on(self.session.fetch(url, request, bytes_max, call.time_max()))
+        let stall_max = if self.has_answered.load(Ordering::Relaxed) {
+            STALL_MAX
+        } else {
+            FIRST_STALL_MAX
+        };
+        self.runtime.block_on(
+            self.session
+                .fetch_unless_stalled(url, request, bytes_max, stall_max),
+        )
     }
 
     /// The error for an unexpected status. `detail` follows the status, and `task` completes "asked to …".
@@ -210,8 +240,12 @@ impl Server {
 
 /// The content in the answer to [`Call::get_range`]. Any other answer is returned as the error.
 pub(super) fn content_of(answer: Response<Bytes>, range: &Range<u64>) -> Result<Vec<u8>, Response<Bytes>> {
+    let is_part =
+        answer.headers().contains_key(CONTENT_RANGE) || answer.body().len() as u64 == range.end - range.start;
     match answer.status() {
         StatusCode::PARTIAL_CONTENT => Ok(answer.into_body().into()),
+        // `rclone serve s3` sends a range with this status.
+        StatusCode::OK if is_part => Ok(answer.into_body().into()),
         // The server has ignored the range.
         StatusCode::OK => Ok(answer
             .body()
@@ -223,7 +257,18 @@ pub(super) fn content_of(answer: Response<Bytes>, range: &Range<u64>) -> Result<
     }
 }
 
-fn is_overloaded(status: StatusCode) -> bool {
+/// The symptom, if the server may have failed to read a file. After it has sent the status, it can only end the response early.
+fn io_error(outcome: &Result<Response<Bytes>, HttpError>) -> Option<String> {
+    match outcome {
+        Ok(answer) if answer.status() == StatusCode::INTERNAL_SERVER_ERROR => {
+            Some(format!("answered {} when asked to read a file", answer.status()))
+        }
+        Err(error @ HttpError::Body(cause)) if !cause.contains("length limit") => Some(error.to_string()),
+        _ => None,
+    }
+}
+
+pub(super) fn is_overloaded(status: StatusCode) -> bool {
     matches!(status.as_u16(), 408 | 429 | 500 | 502..=504 | 520..=599)
 }
 

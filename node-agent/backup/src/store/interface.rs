@@ -33,7 +33,8 @@ pub struct ListedFile {
 /// A storage backend for repositories. In all methods, `repository` is a path such as `vms/UUID/1`.
 ///
 /// Calls block, may be concurrent, retry temporary failures, and end within a bounded time. They fail
-/// with `store_unreachable`, `store_refused` or `store_full`.
+/// with `store_unreachable`, `store_refused` or `store_full`. Reading a pack or an index fails with `backup_damaged` if
+/// the store cannot read that file, but can read others.
 pub trait Store: Send + Sync {
     /// Prepares an empty repository. Idempotent.
     fn create(&self, repository: &str) -> Result<(), ApiError>;
@@ -61,4 +62,9 @@ pub trait Store: Send + Sync {
 
     /// Lists the UUIDs under `vms`.
     fn list_vms(&self) -> Result<Vec<String>, ApiError>;
+
+    /// The path that `repository` has in this store. A store that was created on a REST server has hyphens for slashes.
+    fn stored_path(&self, repository: &str) -> Result<String, ApiError> {
+        Ok(repository.to_owned())
+    }
 }

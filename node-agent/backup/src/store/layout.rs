@@ -9,8 +9,47 @@ use super::FileKind;
 pub(crate) const KEY_CHECK: &str = "key-check";
 /// The folder of the VMs' repositories.
 pub(super) const VMS: &str = "vms";
+/// The folder of the trial repositories, with which machines test the store.
+pub(crate) const CHECKS: &str = "checks";
 /// Maximum number of entries in a listing. A million packs hold 16 TiB.
 pub(super) const ENTRIES_MAX: usize = 4_000_000;
+
+/// How a store names the folders of its repositories.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Layout {
+    /// `vms/UUID/1`
+    Nested,
+    /// `vms-UUID-1`, because rest-server accepts only two path levels, and the store's URL may use one.
+    Flat,
+}
+
+impl Layout {
+    /// The stored form of a repository's path, or of its beginning.
+    pub(super) fn stored(self, path: &str) -> String {
+        match self {
+            Self::Nested => path.to_owned(),
+            Self::Flat => path.replace('/', "-"),
+        }
+    }
+
+    /// The stored path of the key-check repository.
+    pub(super) fn key_check(self) -> String {
+        self.stored(&format!("{KEY_CHECK}/1"))
+    }
+
+    pub(super) fn other(self) -> Self {
+        match self {
+            Self::Nested => Self::Flat,
+            Self::Flat => Self::Nested,
+        }
+    }
+}
+
+/// The flat name of a repository without its generation. `None`: it ends with no generation.
+pub(super) fn without_generation(name: &str) -> Option<&str> {
+    let (folder, generation) = name.rsplit_once('-')?;
+    generation.parse::<u32>().is_ok().then_some(folder)
+}
 
 /// The hexadecimal SHA-256 of `content`, which a repository uses as the file name.
 pub fn sha256_hex(content: &[u8]) -> String {

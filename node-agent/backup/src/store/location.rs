@@ -7,7 +7,8 @@ use drover_proto::{ApiError, Code};
 use percent_encoding::percent_decode_str;
 use url::Url;
 
-use super::{Title, layout, rest};
+use super::Title;
+use super::layout::{self, Layout};
 
 /// Where a store is.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -77,16 +78,25 @@ impl Location {
         }))
     }
 
-    /// A repository as restic names it, without credentials.
+    /// A repository as restic names it, without credentials, if the store was created at this location.
     ///
     /// # Errors
     /// `repository` is not a path such as `vms/UUID/1`.
     pub fn for_restic(&self, repository: &str) -> Result<String, ApiError> {
         layout::check_repository(repository)?;
+        match self {
+            Self::Rest(_) => self.stored_for_restic(&Layout::Flat.stored(repository)),
+            _ => self.stored_for_restic(repository),
+        }
+    }
+
+    /// Like [`Self::for_restic`], for a path in its stored form.
+    pub(crate) fn stored_for_restic(&self, repository: &str) -> Result<String, ApiError> {
+        layout::check_repository(repository)?;
         Ok(match self {
             Self::Folder(root) => root.join(repository).display().to_string(),
             Self::S3(at) => format!("s3:{}{}/{}{repository}", at.endpoint, at.bucket, at.prefix),
-            Self::Rest(base) => format!("rest:{base}{}/", rest::folder(repository)),
+            Self::Rest(base) => format!("rest:{base}{repository}/"),
         })
     }
 }

@@ -1,26 +1,24 @@
 //! A store on a server with restic's REST protocol, such as rest-server or `rclone serve restic`.
 
 use std::ops::Range;
+use std::time::Duration;
 
 use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
 use drover_proto::v1::StoreAccess;
 use drover_proto::{ApiError, Code};
 use hyper::body::Bytes;
+use hyper::header::CONTENT_LENGTH;
 use hyper::{Method, Response, StatusCode};
 use serde::Deserialize;
 use url::Url;
 
+use super::backend::Backend;
 use super::http::{Call, Server, content_of};
-use super::layout::{entry, is_hash, sha256_hex};
-use super::{FileKind, ListedFile, Store};
+use super::layout::{Layout, entry, is_hash};
+use super::{FileKind, ListedFile};
 use crate::tasks::{REQUESTS_MAX, map_in_parallel};
 
-/// The folder that lists the VMs, because the protocol cannot list repositories. Its `keys` subfolder has one file per
-/// VM, containing the UUID. It has no `config`, so restic never prunes it.
-const VM_LIST: &str = "vm-list";
-const UUID_BYTES_MAX: u64 = 128;
-const VMS_MAX: usize = 100_000;
 /// Size limit of a pack listing, which is not paginated. Enough for 700,000 packs, or 10 TiB.
 const PACK_LISTING_BYTES_MAX: usize = 64 << 20;
 const LISTING_BYTES_MAX: usize = 8 << 20;
@@ -37,24 +35,19 @@ struct Entry {
     size: u64,
 }
 
-/// The repository's single-level folder name. rest-server accepts only two path levels, and the store's URL may use one.
-pub(super) fn folder(repository: &str) -> String {
-    repository.replace('/', "-")
-}
-
 fn path(repository: &str, kind: FileKind, name: &str) -> String {
     match kind {
-        FileKind::Config => format!("{}/config", folder(repository)),
-        _ => format!("{}/{}/{name}", folder(repository), entry(kind)),
+        FileKind::Config => format!("{repository}/config"),
+        _ => format!("{repository}/{}/{name}", entry(kind)),
     }
 }
 
 impl Rest {
-    pub(super) fn new(access: &StoreAccess, base: Url) -> Result<Self, ApiError> {
+    pub(super) fn new(access: &StoreAccess, base: Url, retry_time: Duration) -> Result<Self, ApiError> {
         let credentials = access.credentials.as_ref().filter(|given| !given.user.is_empty());
         let pair = credentials.map(|given| format!("{}:{}", given.user, given.secret));
         Ok(Self {
-            server: Server::new(access, |_| false)?,
+            server: Server::new(access, retry_time, |_| false)?,
             base,
             authorization: pair.map(|pair| format!("Basic {}", BASE64_STANDARD.encode(pair))),
         })
@@ -74,16 +67,41 @@ impl Rest {
     fn refusal(&self, status: StatusCode, verb: &str, path: &str) -> ApiError {
         self.server.refusal(status, "", &format!("{verb} {path}"), None)
     }
+
+    /// Asks for the size of each file, because version 1 of the protocol lists only names.
+    fn with_sizes(&self, folder: &str, mut names: Vec<String>) -> Result<Vec<ListedFile>, ApiError> {
+        names.retain(|name| is_hash(name));
+        let files = map_in_parallel(&names, REQUESTS_MAX, |name| {
+            let path = format!("{folder}{name}");
+            let answer = self.send(Call::new(Method::HEAD), &path, None)?;
+            let length = answer.headers().get(CONTENT_LENGTH);
+            match (
+                answer.status(),
+                length.and_then(|length| length.to_str().ok()?.parse().ok()),
+            ) {
+                (StatusCode::OK, Some(bytes)) => Ok(Some(ListedFile {
+                    name: name.clone(),
+                    bytes,
+                })),
+                (StatusCode::NOT_FOUND, _) => Ok(None),
+                (status, _) => Err(self.refusal(status, "tell the size of", &path)),
+            }
+        })?;
+        Ok(files.into_iter().flatten().collect())
+    }
 }
 
-impl Store for Rest {
+impl Backend for Rest {
     fn create(&self, repository: &str) -> Result<(), ApiError> {
-        let path = format!("{}/", folder(repository));
+        let path = format!("{repository}/");
         match self
             .send(Call::new(Method::POST), &path, Some("create=true"))?
             .status()
         {
             status if status.is_success() => Ok(()),
+            status @ StatusCode::INTERNAL_SERVER_ERROR => {
+                Err(self.suspect_full(self.refusal(status, "create", &path)))
+            }
             status => Err(self.refusal(status, "create", &path)),
         }
     }
@@ -96,12 +114,21 @@ impl Store for Rest {
             Ok(status) if status.is_success() => return Ok(()),
             // Servers refuse to overwrite a file, even one stored by an earlier attempt whose response was lost.
             Ok(status @ StatusCode::FORBIDDEN) => self.refusal(status, "write", &path),
+            // With a full disk, rclone answers 500, and rest-server 0.10 answers 400.
+            Ok(status @ (StatusCode::INTERNAL_SERVER_ERROR | StatusCode::BAD_REQUEST)) => {
+                self.suspect_full(self.refusal(status, "write", &path))
+            }
             Ok(status) => return Err(self.refusal(status, "write", &path)),
             // Servers may refuse by closing the connection in the middle of the upload.
             Err(error) => error,
         };
         match self.get(repository, kind, name, 0..content.len() as u64 + 1) {
             Ok(Some(stored)) if stored == content => Ok(()),
+            // A full rclone leaves an empty file, which would count as a lock or as damage.
+            Ok(Some(stored)) if stored.is_empty() => {
+                let _ = self.delete(repository, kind, name);
+                Err(error)
+            }
             _ => Err(error),
         }
     }
@@ -114,7 +141,7 @@ impl Store for Rest {
         range: Range<u64>,
     ) -> Result<Option<Vec<u8>>, ApiError> {
         let path = path(repository, kind, name);
-        match content_of(self.send(Call::get_range(&range), &path, None)?, &range) {
+        match content_of(self.send(Call::get_file(kind, &range), &path, None)?, &range) {
             Ok(content) => Ok(Some(content)),
             Err(answer) if answer.status() == StatusCode::NOT_FOUND => Ok(None),
             Err(answer) => Err(self.refusal(answer.status(), "read", &path)),
@@ -134,10 +161,13 @@ impl Store for Rest {
             StatusCode::NOT_FOUND => return Ok(Vec::new()),
             status => return Err(self.refusal(status, "list", &path)),
         }
+        if let Ok(names) = serde_json::from_slice(answer.body()) {
+            return self.with_sizes(&path, names);
+        }
         // rest-server writes an empty list as `null`.
         let entries: Option<Vec<Entry>> = serde_json::from_slice(answer.body()).map_err(|_| {
             self.server
-                .nonsense("a listing that is not in version 2 of restic's REST protocol")
+                .nonsense("a listing that is not in restic's REST protocol")
         })?;
         let files = entries.into_iter().flatten().filter(|entry| is_hash(&entry.name));
         Ok(files
@@ -162,28 +192,11 @@ impl Store for Rest {
         }
     }
 
-    fn register_vm(&self, uuid: &str) -> Result<(), ApiError> {
-        let name = sha256_hex(uuid.as_bytes());
-        let stored = self.get(VM_LIST, FileKind::Key, &name, 0..UUID_BYTES_MAX)?;
-        if stored.is_some_and(|stored| stored == uuid.as_bytes()) {
-            return Ok(());
-        }
-        self.create(VM_LIST)?;
-        self.put(VM_LIST, FileKind::Key, &name, uuid.into())
+    fn folders(&self, _prefix: &str) -> Result<Option<Vec<String>>, ApiError> {
+        Ok(None)
     }
 
-    fn list_vms(&self) -> Result<Vec<String>, ApiError> {
-        let files = self.list(VM_LIST, FileKind::Key)?;
-        if files.len() > VMS_MAX {
-            return Err(self
-                .server
-                .nonsense(&format!("a list of more than {VMS_MAX} VMs")));
-        }
-        map_in_parallel(&files, REQUESTS_MAX, |file| {
-            let stored = self.get(VM_LIST, FileKind::Key, &file.name, 0..UUID_BYTES_MAX)?;
-            let intact = stored.filter(|uuid| sha256_hex(uuid) == file.name);
-            Ok(intact.and_then(|uuid| String::from_utf8(uuid).ok()))
-        })
-        .map(|uuids| uuids.into_iter().flatten().collect())
+    fn own_layout(&self) -> Layout {
+        Layout::Flat
     }
 }

@@ -2,12 +2,13 @@
 
 use std::io;
 
+use drover_backup::Timing;
 use drover_backup::store::{self, FileKind, ListedFile, Store, sha256_hex};
 use drover_backup::testing::{TestVm, sample};
 use drover_proto::v1::worker_request::Work;
 use drover_proto::v1::{
     BackupCredentials, BackupJobResult, BackupRetention, BackupStore, MaintainBackups, PolicyRetention,
-    StoreAccess, VmBackup, WorkerMaintain,
+    RepositoryAccess, StoreAccess, StoreFinding, VmBackup, WorkerCheckStore, WorkerMaintain,
 };
 use drover_proto::{ApiError, Code};
 
@@ -15,8 +16,8 @@ pub const USER: &str = "access-key";
 /// A secret that needs escaping in a URL.
 pub const SECRET: &str = "s3cr/et+@:key";
 pub const REPOSITORY: &str = "vms/one/1";
-const DAY_MS: u64 = 86_400_000;
-const FIRST_DAY_MS: u64 = 1_700_000_000_000;
+pub const DAY_MS: u64 = 86_400_000;
+pub const FIRST_DAY_MS: u64 = 1_700_000_000_000;
 
 pub fn access(url: &str) -> StoreAccess {
     StoreAccess {
@@ -205,4 +206,35 @@ pub fn check_maintenance(access: &StoreAccess) -> Result<(), ApiError> {
         assert!(vm.read_backup(backup)? == disk(day), "day {day}");
     }
     Ok(())
+}
+
+/// Tests the store with the key of [`TestVm`].
+pub fn check_store(access: &StoreAccess, create: bool) -> Result<Vec<StoreFinding>, ApiError> {
+    let repository = |folder: &str| RepositoryAccess {
+        folder: folder.to_owned(),
+        password: "5".repeat(64),
+    };
+    let work = WorkerCheckStore {
+        key_check: Some(repository("key-check")),
+        trial: Some(repository("checks/leader")),
+        create,
+    };
+    let vm = TestVm {
+        store: access.clone(),
+        repository: RepositoryAccess::default(),
+        timing: Timing::default(),
+    };
+    Ok(vm.run(Work::CheckStore(work), io::empty())?.result.findings)
+}
+
+/// Asserts that the test of the store finds no problem. Returns the names of its checks.
+#[track_caller]
+pub fn passed_checks(access: &StoreAccess, create: bool) -> String {
+    let findings = check_store(access, create).unwrap();
+    assert!(
+        findings.iter().all(|finding| finding.problem.is_none()),
+        "{findings:?}"
+    );
+    let names: Vec<_> = findings.into_iter().map(|finding| finding.check).collect();
+    names.join(" ")
 }

@@ -22,9 +22,9 @@ use tempfile::TempDir;
 use crate::common::{USER, assert_fails, back_up, disk, keep_days, maintain, maintenance};
 use crate::servers::Server;
 
-/// A fake restic script that deletes the given snapshot on `forget`, and is killed on `prune`.
-const FORGET_THEN_DIE: &str =
-    r#"[ "$2" = forget ] || exit 137; rm -f "$(cat "$RESTIC_REPOSITORY_FILE")/snapshots/$3""#;
+/// The start of a fake restic script, which deletes the last given snapshot on `forget`.
+const FORGET: &str = r#"for last; do :; done
+    case " $* " in *" forget "*) exec rm "$(cat "$RESTIC_REPOSITORY_FILE")/snapshots/$last";; esac"#;
 
 /// A store in a folder, with one backup.
 struct Site {
@@ -176,7 +176,7 @@ fn next_deleting_job_retries_an_interrupted_prune() {
         let site = Site::new();
         let next = back_up(&site.vm, 1).unwrap();
         let packs = site.files("data").len();
-        let failure = site.failure_with(FORGET_THEN_DIE);
+        let failure = site.failure_with(&format!("{FORGET}; exit 137"));
         assert_eq!(failure.code, "backup_interrupted", "{failure:?}");
         assert_eq!(site.files("snapshots").len(), 1);
         maintain(&site.vm, MaintainBackups::default()).unwrap();
@@ -227,10 +227,10 @@ fn verification_does_not_delete_an_old_checkpoint() {
 fn a_full_store_is_pruned_without_repacking() {
     let site = Site::new();
     back_up(&site.vm, 1).unwrap();
-    let failure = site.failure_with(
-        "case \"$*\" in *forget*|*read-data*) exit 0;; esac
-         echo \"$*\" >> seen; echo 'no space left on device'; exit 1",
-    );
+    let failure = site.failure_with(&format!(
+        "{FORGET}; case \"$*\" in *read-data*) exit 0;; esac
+         echo \"$*\" >> seen; echo 'no space left on device'; exit 1"
+    ));
     assert_eq!(failure.code, "store_full", "{failure:?}");
     let seen = fs::read_to_string(site.folder.path().join("seen")).unwrap();
     assert!(seen.ends_with("prune --max-repack-size=0\n"), "{seen}");
@@ -253,11 +253,11 @@ fn prune_skips_repacking_if_store_and_scratch_share_a_full_disk() {
     let site = Site::at(folder);
     back_up(&site.vm, 1).unwrap();
     // Like restic, which retries a write, the script keeps the file system full for several checks of the free space.
-    let failure = site.failure_with(
-        "case \"$*\" in *forget*|*read-data*) exit 0;; esac
+    let failure = site.failure_with(&format!(
+        "{FORGET}; case \"$*\" in *read-data*) exit 0;; esac
          echo \"$*\" >> seen; cat /dev/zero > pack 2>/dev/null; sleep 0.3; rm pack
-         echo 'no space left on device'; exit 1",
-    );
+         echo 'no space left on device'; exit 1"
+    ));
     let seen = fs::read_to_string(site.folder.path().join("seen")).unwrap();
     run("umount", &["--lazy", &path]);
     assert_eq!(failure.code, "store_full", "{failure:?}");
@@ -283,11 +283,16 @@ fn damaged_generation_is_replaced_and_deleted_with_its_last_backup() {
         );
         let next = back_up(&site.vm, 1).unwrap();
         assert_eq!(next.generation, 2, "{entry}");
-        assert_eq!(maintain(&site.vm, keep_days(5)).unwrap().newest_backup, next.id);
+        assert_fails(
+            maintain(&site.vm, keep_days(5)),
+            Code::BackupDamaged,
+            &site.backup.id,
+        );
         assert!(!site.files("snapshots").is_empty());
 
         assert_eq!(maintain(&site.vm, delete(&site.backup.id)).unwrap().deleted, 1);
         assert!(site.files("data").is_empty() && site.files("index").is_empty());
+        assert_eq!(maintain(&site.vm, keep_days(5)).unwrap().newest_backup, next.id);
         assert!(site.vm.read_backup(&next).unwrap() == disk(1));
     }
 }
@@ -303,7 +308,7 @@ fn maintenance_still_reports_damage_after_starting_a_new_generation() {
         assert_fails(
             maintain(&site.vm, keep_days(1)),
             Code::BackupDamaged,
-            "does not match its hash",
+            &format!("backup {} is damaged", site.backup.id),
         );
     }
     assert!(site.generation(2).exists() && !site.generation(3).exists());

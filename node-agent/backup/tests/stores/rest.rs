@@ -10,7 +10,7 @@ use crate::common::{
     REPOSITORY, access, assert_fails, back_up, check_files, check_maintenance, keep_days, maintain, names,
     put, put_many,
 };
-use crate::servers::Server;
+use crate::servers::{Server, scripted};
 
 #[test]
 fn files_are_stored_listed_and_deleted() {
@@ -109,4 +109,22 @@ fn backup_fails_if_the_server_storage_is_unexpectedly_empty() {
     vm.store = empty;
     assert_fails(back_up(&vm, 0), Code::StoreRefused, "mounted");
     assert!(store::open(&vm.store).unwrap().list_vms().unwrap().is_empty());
+}
+
+#[test]
+fn a_listing_of_version_1_gets_its_sizes() {
+    let server = scripted(|request| {
+        let listing = format!("[{:?}]", "a".repeat(64));
+        (
+            200,
+            if request.contains("/data/ ") {
+                listing
+            } else {
+                "pack".to_owned()
+            },
+        )
+    });
+    let store = store::open(&access(&format!("rest:http://{server}"))).unwrap();
+    let files = store.list(REPOSITORY, FileKind::Pack).unwrap();
+    assert_eq!((files.len(), files[0].bytes), (1, 4));
 }

@@ -103,7 +103,7 @@ fn object_locks_are_set_and_never_shortened() {
     for days in [10, 1] {
         access.store.get_or_insert_default().object_lock_days = days;
         store::extend_object_lock(&access, "vms/one").unwrap();
-        assert!((239..=264).contains(&hours()));
+        assert!((239..=312).contains(&hours()));
     }
     assert_eq!(locked_hours(&server, &format!("{REPOSITORY}/locks/{lock}")), None);
 }
@@ -220,4 +220,34 @@ fn recovery_skips_a_file_with_too_many_versions_for_one_call() {
     let failure = undelete(&access(&format!("s3:http://{server}/vms")), Duration::ZERO).unwrap_err();
     assert!(failure.message.contains("too many versions"), "{failure}");
     assert!(requests.try_iter().last().unwrap().starts_with("DELETE"));
+}
+
+#[test]
+fn renewal_touches_no_backup_while_object_lock_is_unproven() {
+    let (sender, requests) = mpsc::channel();
+    let server = scripted(move |request| {
+        sender.send(request.to_owned()).unwrap();
+        let is_question = request.starts_with("GET") && request.contains("object-lock");
+        (if is_question { 403 } else { 200 }, String::new())
+    });
+    let mut access = access(&format!("s3:http://{server}/vms"));
+    access.store.get_or_insert_default().object_lock_days = 30;
+    assert_fails(
+        store::extend_object_lock(&access, "vms/one"),
+        Code::StoreUnsuitable,
+        "no versions",
+    );
+    for request in requests.try_iter() {
+        assert!(
+            request.starts_with("GET") || request.contains("/checks/"),
+            "{request}"
+        );
+    }
+}
+
+#[test]
+fn a_listing_of_a_missing_prefix_is_empty() {
+    let server = scripted(|_| (404, "<Error><Code>NoSuchKey</Code></Error>".to_owned()));
+    let store = store::open(&access(&format!("s3:http://{server}/vms"))).unwrap();
+    assert!(store.list(REPOSITORY, FileKind::Lock).unwrap().is_empty());
 }

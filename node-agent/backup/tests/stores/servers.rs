@@ -1,7 +1,7 @@
-//! Starts test servers: rclone, SeaweedFS, a throttling proxy, and a server with scripted responses.
+//! Starts test servers: rclone, SeaweedFS, proxies that inject failures, and a server with scripted responses.
 
 use std::fs::{self, File};
-use std::io::{self, BufRead, BufReader, Write};
+use std::io::{self, BufRead, BufReader, Read, Write};
 use std::net::{Shutdown, SocketAddr, TcpListener, TcpStream};
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
@@ -65,13 +65,37 @@ impl Server {
 
     /// Starts `rclone serve restic` with extra `options`. Returns the server and its store settings.
     pub fn rest(options: &[&str]) -> (Self, StoreAccess) {
+        Self::rest_in(Path::new("data"), options)
+    }
+
+    /// Like [`Self::rest`], with the store in the folder `team` of `data`.
+    pub fn rest_in(data: &Path, options: &[&str]) -> (Self, StoreAccess) {
         let (addr, folder) = (reserved_addr(), tempfile::tempdir().expect("a folder"));
         let mut command = Command::new(on_path("rclone").expect("rclone is installed"));
-        command.args(["serve", "restic", "data", "--user", USER, "--pass", SECRET]);
+        command
+            .args(["serve", "restic", "--user", USER, "--pass", SECRET])
+            .arg(data);
         command.arg(format!("--addr={addr}")).args(options);
         (
             Self::start(&mut command, addr, folder),
             access(&format!("rest:http://{addr}/team")),
+        )
+    }
+
+    /// Starts `rclone serve s3`, with the store in the folder `team` of `data`.
+    pub fn rclone_s3(data: &Path, options: &[&str]) -> (Self, StoreAccess) {
+        let (addr, folder) = (reserved_addr(), tempfile::tempdir().expect("a folder"));
+        fs::create_dir_all(data.join("team")).expect("a bucket");
+        let installed = on_path("rclone").filter(|rclone| {
+            let help = Command::new(rclone).args(["serve", "--help"]).output();
+            help.is_ok_and(|help| String::from_utf8_lossy(&help.stdout).contains(" s3 "))
+        });
+        let mut command = Command::new(installed.unwrap_or_else(|| from_conda("rclone", "rclone")));
+        command.args(["serve", "s3"]).arg(data).args(options);
+        command.args([format!("--auth-key={USER},{SECRET}"), format!("--addr={addr}")]);
+        (
+            Self::start(&mut command, addr, folder),
+            access(&format!("s3:http://{addr}/team")),
         )
     }
 
@@ -84,7 +108,7 @@ impl Server {
             "actions": ["Admin", "Read", "Write", "List"],
         }]});
         fs::write(folder.path().join("s3.json"), identities.to_string()).expect("a file");
-        let mut command = Command::new(weed());
+        let mut command = Command::new(on_path("weed").unwrap_or_else(|| from_conda("seaweedfs", "weed")));
         command.args([
             "server",
             "-dir=.",
@@ -141,36 +165,34 @@ impl Drop for Server {
     }
 }
 
-fn on_path(program: &str) -> Option<PathBuf> {
+pub fn on_path(program: &str) -> Option<PathBuf> {
     let folders = std::env::var_os("PATH")?;
     std::env::split_paths(&folders)
         .map(|folder| folder.join(program))
         .find(|file| file.is_file())
 }
 
-/// SeaweedFS's program. If the machine lacks it, it is installed from conda-forge into the target folder, once.
-fn weed() -> PathBuf {
-    on_path("weed").unwrap_or_else(|| {
-        let prefix = Path::new(env!("CARGO_TARGET_TMPDIR")).join("seaweedfs");
-        fs::create_dir_all(env!("CARGO_TARGET_TMPDIR")).expect("a folder");
-        let lock = File::create(prefix.with_extension("lock")).expect("a lock file");
-        lock.lock().expect("a lock");
-        let complete = prefix.join("complete");
-        if !complete.exists() {
-            let _ = fs::remove_dir_all(&prefix);
-            let mut install = Command::new("micromamba");
-            install
-                .args(["create", "-y", "-q", "-c", "conda-forge", "-p"])
-                .arg(&prefix)
-                .arg("seaweedfs");
-            assert!(
-                install.status().is_ok_and(|status| status.success()),
-                "{install:?}"
-            );
-            fs::write(complete, "").expect("a file");
-        }
-        prefix.join("bin/weed")
-    })
+/// A program of a conda-forge package, which is installed into the target folder, once.
+fn from_conda(package: &str, program: &str) -> PathBuf {
+    let prefix = Path::new(env!("CARGO_TARGET_TMPDIR")).join(package);
+    fs::create_dir_all(env!("CARGO_TARGET_TMPDIR")).expect("a folder");
+    let lock = File::create(prefix.with_extension("lock")).expect("a lock file");
+    lock.lock().expect("a lock");
+    let complete = prefix.join("complete");
+    if !complete.exists() {
+        let _ = fs::remove_dir_all(&prefix);
+        let mut install = Command::new("micromamba");
+        install
+            .args(["create", "-y", "-q", "-c", "conda-forge", "-p"])
+            .arg(&prefix)
+            .arg(package);
+        assert!(
+            install.status().is_ok_and(|status| status.success()),
+            "{install:?}"
+        );
+        fs::write(complete, "").expect("a file");
+    }
+    prefix.join("bin").join(program)
 }
 
 fn bucket(addr: SocketAddr) -> (Bucket, Credentials) {
@@ -202,7 +224,7 @@ fn send<'a, A: S3Action<'a>>(mut action: A, headers: &[(&'static str, &'static s
         .then(|| String::from_utf8_lossy(answer.body()).into_owned())
 }
 
-fn create_bucket(addr: SocketAddr, has_object_lock: bool) -> bool {
+pub fn create_bucket(addr: SocketAddr, has_object_lock: bool) -> bool {
     let (bucket, credentials) = bucket(addr);
     let headers = [("x-amz-bucket-object-lock-enabled", "true")];
     send(
@@ -240,6 +262,36 @@ pub fn throttle(server: SocketAddr, statuses: &'static [u16]) -> (SocketAddr, Ar
         }
     });
     (addr, connections)
+}
+
+/// Starts a proxy that passes the head of each request to `rule`. It sends the response that this returns, or forwards the request.
+pub fn intercept(
+    server: SocketAddr,
+    rule: impl Fn(&str) -> Option<String> + Send + Sync + 'static,
+) -> SocketAddr {
+    let listener = TcpListener::bind("127.0.0.1:0").expect("a port");
+    let (addr, rule) = (listener.local_addr().expect("an address"), Arc::new(rule));
+    thread::spawn(move || {
+        for mut client in listener.incoming().map_while(Result::ok) {
+            let rule = rule.clone();
+            thread::spawn(move || -> io::Result<()> {
+                let (mut head, mut byte) = (String::new(), [0]);
+                while !head.ends_with("\r\n\r\n") {
+                    client.read_exact(&mut byte)?;
+                    head.push(char::from(byte[0]));
+                }
+                if let Some(response) = rule(&head) {
+                    client.write_all(response.as_bytes())?;
+                    client.shutdown(Shutdown::Write)?;
+                    return io::copy(&mut client, &mut io::sink()).map(drop);
+                }
+                let mut server = TcpStream::connect(server)?;
+                server.write_all(head.replacen("\r\n", "\r\nConnection: close\r\n", 1).as_bytes())?;
+                forward(&client, &server)
+            });
+        }
+    });
+    addr
 }
 
 fn refuse(mut client: &TcpStream, status: u16) -> io::Result<()> {

@@ -18,9 +18,10 @@ use drover_proto::v1::{
     ConnectPortRequest, ConnectPortResponse, Forecast, ForecastRequest, GetGuestInfoRequest, GuestInfo,
     HostChecks, ImportImageRequest, InspectHostRequest, InspectHostResponse, ListPoolRequest,
     LookAtExportRequest, LookAtExportResponse, PoolListing, PoolVolume, PrepareAdoptionRequest,
-    ProbeHostRequest, ReadConsoleRequest, ReadConsoleResponse, ReadScreenRequest, ReadScreenResponse,
-    RemoveImageRequest, RemoveImageResponse, StoreImageResponse, VolumeContent, WriteConsoleRequest,
-    WriteConsoleResponse, WriteScreenRequest, WriteScreenResponse,
+    ProbeBackupStoreRequest, ProbeBackupStoreResponse, ProbeHostRequest, ReadConsoleRequest,
+    ReadConsoleResponse, ReadScreenRequest, ReadScreenResponse, RemoveImageRequest, RemoveImageResponse,
+    StoreImageResponse, VolumeContent, WriteConsoleRequest, WriteConsoleResponse, WriteScreenRequest,
+    WriteScreenResponse,
 };
 use drover_proto::{ApiError, Code, PORT_TAKEN_IN};
 use tokio::time::timeout;
@@ -215,6 +216,7 @@ impl Agent for Console {
         Ok(Response::new(PoolListing {
             volumes,
             foreign_images,
+            loose_files: storage.list_loose_files(&pool).await?,
         }))
     }
 
@@ -241,6 +243,15 @@ impl Agent for Console {
             checks: self.context.inspector.probe(&request).await?,
             host: request.host,
         }))
+    }
+
+    async fn probe_backup_store(
+        &self,
+        request: Request<ProbeBackupStoreRequest>,
+    ) -> Result<Response<ProbeBackupStoreResponse>, Status> {
+        let request = self.only_controllers(request)?;
+        let findings = self.context.storage.check_backup_store(request).await?;
+        Ok(Response::new(ProbeBackupStoreResponse { findings }))
     }
 
     async fn store_image(

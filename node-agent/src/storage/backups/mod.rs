@@ -9,7 +9,9 @@
 //! | `send.rs` | one disk as frames |
 //! | `nbd.rs` | reads an NBD export |
 //! | `restore.rs` | new contents and images from a backup |
+//! | `download.rs` | a restore's stream, which outlives its worker |
 
+mod download;
 mod nbd;
 mod restore;
 mod running;
@@ -24,12 +26,18 @@ use std::io::{self, ErrorKind};
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::time::Duration;
 
-use drover_backup_protocol::worker::{self, PROGRAM};
+use drover_backup_protocol::worker::{self, PROGRAM, Worker};
 use drover_proto::v1::backup_job::Work;
-use drover_proto::v1::{BackupJob, BackupJobResult, MaintainBackups, WorkerMaintain, worker_request};
+use drover_proto::v1::{
+    BackupJob, BackupJobResult, MaintainBackups, ProbeBackupStoreRequest, StoreFinding, WorkerMaintain,
+    WorkerRequest, worker_request,
+};
 use drover_proto::{ApiError, Code};
-use tokio::sync::OnceCell;
+use tempfile::TempDir;
+use tokio::sync::{Mutex, OnceCell};
+use tokio::time::timeout;
 
 use self::session::Run;
 use super::backend::BackendOf;
@@ -40,12 +48,16 @@ use crate::vmm::handle::VmmHandle;
 
 /// Subfolder of the data folder that holds each worker's scratch folder.
 const SCRATCH_FOLDER: &str = "backups";
+/// Time limit of a store's test, so that a hung store does not block the tests of others.
+const CHECK_TIMEOUT: Duration = Duration::from_secs(45);
 
 /// The backup jobs of this host.
 pub(super) struct Backups {
     config: Arc<Config>,
     /// Set once the scratch folders of an earlier agent are removed.
     cleaned: OnceCell<()>,
+    /// Held during the test of a store, which has one trial folder for this host.
+    checking: Mutex<()>,
 }
 
 impl Backups {
@@ -53,6 +65,7 @@ impl Backups {
         Self {
             config,
             cleaned: OnceCell::new(),
+            checking: Mutex::new(()),
         }
     }
 
@@ -82,17 +95,7 @@ impl Backups {
         vmm: Option<Arc<VmmHandle>>,
         observer: Observer<'_>,
     ) -> Result<BackupJobResult, ApiError> {
-        let folder = self.config.data_dir.join(SCRATCH_FOLDER);
-        let leftovers = folder.clone();
-        let clean = || blocking(move || fs::remove_dir_all(&leftovers).or_else(unless_missing));
-        self.cleaned.get_or_try_init(clean).await?;
-        let config = self.config.clone();
-        let (program, scratch) = blocking(move || {
-            let program = find_program(&config)?;
-            let scratch = fs::create_dir_all(&folder).and_then(|()| tempfile::tempdir_in(&folder));
-            Ok((program, scratch.map_err(no_scratch)?))
-        })
-        .await?;
+        let (program, scratch) = self.prepare().await?;
         let run = Run {
             config: &self.config,
             storage,
@@ -111,10 +114,59 @@ impl Backups {
                 Err(ApiError::new(Code::BackupUnsupported, message))
             }
         };
-        if let Err(fault) = blocking(move || scratch.close().map_err(no_scratch)).await {
-            tracing::warn!(job = job.id, "{fault}");
-        }
+        remove_scratch(scratch).await;
         outcome
+    }
+
+    /// See [`Storage::check_backup_store`].
+    pub(super) async fn check_store(
+        &self,
+        request: ProbeBackupStoreRequest,
+    ) -> Result<Vec<StoreFinding>, ApiError> {
+        let missing = || ApiError::new(Code::InvalidArgument, "check is missing").field("check");
+        let check = request.check.ok_or_else(missing)?;
+        let _turn = self.checking.lock().await;
+        let (program, scratch) = self.prepare().await?;
+        let request = WorkerRequest {
+            store: request.store,
+            work: Some(worker_request::Work::CheckStore(check)),
+            scratch_folder: scratch.path().to_string_lossy().into_owned(),
+        };
+        let checking = async {
+            let (mut worker, _socket) = Worker::start(&program, &request).await?;
+            worker.result(|_| {}).await
+        };
+        let outcome = timeout(CHECK_TIMEOUT, checking).await;
+        remove_scratch(scratch).await;
+        let result = outcome.map_err(|_| {
+            let seconds = CHECK_TIMEOUT.as_secs();
+            let message = format!(
+                "the test has not ended within {seconds} s; check the host's connection to the store"
+            );
+            ApiError::new(Code::StoreUnreachable, message)
+        })?;
+        Ok(result?.findings)
+    }
+
+    /// Finds the worker, and creates a scratch folder for it.
+    async fn prepare(&self) -> Result<(PathBuf, TempDir), ApiError> {
+        let folder = self.config.data_dir.join(SCRATCH_FOLDER);
+        let leftovers = folder.clone();
+        let clean = || blocking(move || fs::remove_dir_all(&leftovers).or_else(unless_missing));
+        self.cleaned.get_or_try_init(clean).await?;
+        let config = self.config.clone();
+        blocking(move || {
+            let program = find_program(&config)?;
+            let scratch = fs::create_dir_all(&folder).and_then(|()| tempfile::tempdir_in(&folder));
+            Ok((program, scratch.map_err(no_scratch)?))
+        })
+        .await
+    }
+}
+
+async fn remove_scratch(scratch: TempDir) {
+    if let Err(fault) = blocking(move || scratch.close().map_err(no_scratch)).await {
+        tracing::warn!("{fault}");
     }
 }
 

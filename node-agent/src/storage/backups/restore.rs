@@ -5,15 +5,14 @@
 //! its incomplete file after any failure.
 
 use std::cell::{Cell, RefCell};
-use std::io::{self, ErrorKind};
 use std::sync::Arc;
 
-use drover_backup_protocol::stream::{DiskHeader, Extent, Frame, StreamReader};
-use drover_proto::v1::{BackupJobResult, ReadBackup, Volume, WorkerRestore, worker_request};
+use drover_backup_protocol::stream::{DiskHeader, Extent};
+use drover_proto::v1::{BackupJobResult, ReadBackup, Volume, WorkerRestore};
 use drover_proto::{ApiError, Code};
-use tokio::runtime::Handle;
 
-use super::session::{Run, Stream, broken};
+use super::download::{DiskReader, download};
+use super::session::Run;
 use crate::config::Config;
 use crate::host::background::blocking;
 use crate::host::copy::GuardedWriter;
@@ -24,6 +23,8 @@ use crate::storage::volumes::not_desired;
 
 /// The largest kernel or initrd, in bytes.
 const IMAGE_BYTES_MAX: u64 = 4 << 30;
+/// How long a restore waits for a store that is away, in milliseconds.
+const STORE_WAIT_MS: u64 = 24 * 3_600_000;
 
 enum Target {
     Volume(Volume, Box<dyn Backend>),
@@ -73,32 +74,29 @@ pub(super) async fn restore(run: &Run<'_>, order: &ReadBackup) -> Result<BackupJ
     if targets.is_empty() {
         return Ok(BackupJobResult::default());
     }
-    let work = worker_request::Work::Restore(WorkerRestore {
+    let request = WorkerRestore {
         repository: run.job.repository.clone(),
         backup: order.backup.clone(),
         generation: order.generation,
         slots: targets.iter().map(|(slot, _)| *slot).collect(),
-    });
-    let session = run.start(work).await?;
-    let receiver = Receiver {
-        config: run.config.clone(),
-        reader: RefCell::new(StreamReader::new(session.stream())),
-        stream: session.stream(),
-        runtime: Handle::current(),
+        allow_damage: order.allow_damage,
+        wait_ms: STORE_WAIT_MS,
+        start_offset: 0,
     };
-    let transfer = blocking(move || {
+    let config = run.config.clone();
+    let receive = move |mut reader: DiskReader| {
         // Read the first disk header. The sink is unused, because the reader rejects data before a header.
-        let first = receiver.read_disk(&|_, _| Ok(()), "the backup")?;
-        receiver.receive(&targets, first)
-    });
-    session.finish(transfer).await
+        let first = reader.read_disk(&|_, _| Ok(()), "the backup")?;
+        drover_failpoints::pause_point("agent.before_restore_disks");
+        let reader = RefCell::new(reader);
+        Receiver { config, reader }.receive(&targets, first)
+    };
+    download(run, request, receive).await
 }
 
 struct Receiver {
     config: Arc<Config>,
-    reader: RefCell<StreamReader<Stream>>,
-    stream: Stream,
-    runtime: Handle,
+    reader: RefCell<DiskReader>,
 }
 
 impl Receiver {
@@ -110,7 +108,7 @@ impl Receiver {
                     "the backup has an unexpected disk in slot {}",
                     header.slot
                 ))),
-                None if self.runtime.block_on(self.stream.has_succeeded()) => Ok(()),
+                None if self.reader.borrow().has_succeeded() => Ok(()),
                 None => Err(not_desired()),
             };
         };
@@ -128,7 +126,7 @@ impl Receiver {
             )));
         }
         let fill = |sink: Sink<'_>| {
-            let next = self.read_disk(sink, &subject)?;
+            let next = self.reader.borrow_mut().read_disk(sink, &subject)?;
             self.receive(rest, next)
         };
         match target {
@@ -157,28 +155,6 @@ impl Receiver {
         }
         mark(pool, &self.config, volume);
         Ok(())
-    }
-
-    /// Gives the data of the current disk to `sink`, and returns the header of the next disk.
-    fn read_disk(&self, sink: Sink<'_>, subject: &str) -> Result<Option<DiskHeader>, ApiError> {
-        let unreadable = |error: io::Error| match error.kind() {
-            ErrorKind::InvalidData => damaged(error.to_string()),
-            _ => broken(error),
-        };
-        let mut reader = self.reader.borrow_mut();
-        loop {
-            match reader.next_frame().map_err(unreadable)? {
-                Frame::Data { offset, data, .. } => sink(data, offset).map_err(|error| {
-                    ApiError::new(
-                        Code::DiskUnusable,
-                        format!("{subject} cannot be written: {error}"),
-                    )
-                })?,
-                Frame::Zeros { .. } => {}
-                Frame::Disk(header) => return Ok(Some(header)),
-                Frame::End(_) => return Ok(None),
-            }
-        }
     }
 }
 

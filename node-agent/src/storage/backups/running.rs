@@ -8,14 +8,16 @@ use std::time::Duration;
 
 use drover_proto::space::Space;
 use drover_proto::v1::{
-    BackupConsistency, BeginBackupRequest, CancelBackupRequest, SnapshotStage, TakeBackup, VmDisk,
-    VmmDeviceState, VmmInfo, Volume, WorkerReady,
+    BackupConsistency, BeginBackupRequest, CancelBackupRequest, FreezePolicy, GetGuestInfoRequest,
+    GuestAgentState, SnapshotStage, TakeBackup, VmDisk, VmmBackup, VmmDeviceState, VmmInfo, Volume,
+    WorkerReady,
 };
 use drover_proto::{ApiError, Code};
 use nix::sys::statfs::{TMPFS_MAGIC, fstatfs};
 use tokio::runtime::Handle;
 use tokio::time::{sleep, timeout};
 
+use super::send::{Sent, slice_of};
 use super::session::{Run, Stream, broken, interrupted};
 use crate::host::background::blocking;
 use crate::reconcile::disks_of;
@@ -43,7 +45,7 @@ pub(super) async fn send_disks(
     ready: &WorkerReady,
     stream: &Stream,
     vmm: Option<Arc<VmmHandle>>,
-) -> Result<BackupConsistency, ApiError> {
+) -> Result<Sent, ApiError> {
     let vmm = vmm.ok_or_else(|| interrupted("the VM has stopped, or has left this host"))?;
     let info = timeout(FIRST_INFO_TIMEOUT, wait_for_info(&vmm, |_| true)).await;
     let info = info.map_err(|_| interrupted("the VM's VMM does not answer"))?;
@@ -51,7 +53,7 @@ pub(super) async fn send_disks(
         let message = "the VM's VMM is too old for backups; upgrade it with ctl vm upgrade";
         return Err(ApiError::new(Code::BackupUnsupported, message));
     }
-    check_disks(&info, disks, &order.volumes)?;
+    check_disks(&info, disks, order)?;
     let (scratch, scratch_bytes, folder) = scratch_file(run, &order.volumes).await?;
     let socket = stream.descriptor().map_err(broken)?;
     let passed = sandbox::pass_backup_fds(&vmm.folder, &ready.instant, socket, scratch).await;
@@ -65,6 +67,7 @@ pub(super) async fn send_disks(
         freeze: order.freeze,
         audit: order.audit,
         scratch_bytes,
+        audit_slice: slice_of(order, ready),
     };
     let _cancel = CancelOnDrop {
         vmm: &vmm,
@@ -72,19 +75,50 @@ pub(super) async fn send_disks(
     };
     let begun = call_vmm(vmm.client.clone().begin_backup(request)).await?;
     // Check the disks once: after the backup has begun, any device change makes it fail.
-    check_disks(&begun, disks, &order.volumes)?;
-    tokio::select! {
+    check_disks(&begun, disks, order)?;
+    let backup = tokio::select! {
         biased;
-        ended = follow(&vmm, begun, &ready.instant) => ended,
-        fault = until_full(folder) => Err(fault),
+        ended = follow(&vmm, begun, &ready.instant) => ended?,
+        fault = until_full(folder) => return Err(fault),
+    };
+    Ok(Sent {
+        consistency: match backup.quiesced {
+            true => BackupConsistency::Quiesced,
+            false => BackupConsistency::CrashConsistent,
+        },
+        audited_slice: backup.audits_slice,
+        freeze_failure: freeze_failure(&vmm, order, backup).await,
+    })
+}
+
+/// Why the guest was not frozen although it has an agent. An older VMM only logs the cause.
+async fn freeze_failure(vmm: &VmmHandle, order: &TakeBackup, backup: VmmBackup) -> Option<String> {
+    if backup.quiesced || order.freeze() == FreezePolicy::Never {
+        return None;
     }
+    if let Some(reason) = backup.freeze_failure {
+        return Some(reason.message);
+    }
+    let request = GetGuestInfoRequest {
+        vm: vmm.id.vm.clone(),
+        epoch: vmm.id.epoch,
+    };
+    let guest = call_vmm(vmm.client.clone().get_guest_info(request)).await.ok()?;
+    let has_agent = matches!(
+        guest.state(),
+        GuestAgentState::Connected | GuestAgentState::Frozen
+    );
+    has_agent.then(|| "the guest agent was not ready, or has failed".to_owned())
 }
 
 /// Fails unless the VMM has exactly the job's disks. A disk is smaller than its volume until it has grown. The job leaves out
-/// the disks that are being detached, because the guest may never release them.
-fn check_disks(info: &VmmInfo, disks: &[(&VmDisk, &Volume)], volumes: &[Volume]) -> Result<(), ApiError> {
+/// excluded disks, and those that are being detached, because the guest may never release them.
+fn check_disks(info: &VmmInfo, disks: &[(&VmDisk, &Volume)], order: &TakeBackup) -> Result<(), ApiError> {
     let devices = info.devices.as_ref().map_or(&[][..], |all| &all.devices[..]);
-    let mut found = disks_of(devices, volumes);
+    let mut found = disks_of(devices, &order.volumes);
+    for excluded in order.vm.iter().flat_map(|vm| &vm.excluded) {
+        found.remove(&excluded.slot);
+    }
     for device in devices {
         if matches!(device.state(), VmmDeviceState::Ejecting | VmmDeviceState::Leaving) {
             found.remove(&device.slot);
@@ -148,13 +182,12 @@ async fn until_full(folder: PathBuf) -> ApiError {
 }
 
 /// Waits for the end of the VMM's backup. `info`: its answer to `BeginBackup`.
-async fn follow(vmm: &VmmHandle, mut info: VmmInfo, instant: &str) -> Result<BackupConsistency, ApiError> {
+async fn follow(vmm: &VmmHandle, mut info: VmmInfo, instant: &str) -> Result<VmmBackup, ApiError> {
     loop {
         let backup = info.backup.clone().filter(|backup| backup.instant == instant);
         let backup = backup.ok_or_else(|| interrupted("another backup of the VM has begun"))?;
         match backup.stage() {
-            SnapshotStage::Done if backup.quiesced => return Ok(BackupConsistency::Quiesced),
-            SnapshotStage::Done => return Ok(BackupConsistency::CrashConsistent),
+            SnapshotStage::Done => return Ok(backup),
             SnapshotStage::Failed => {
                 let reason = backup.reason.unwrap_or_default();
                 let code = Code::parse(&reason.code).unwrap_or(Code::BackupInterrupted);

@@ -4,9 +4,10 @@ use std::io::{self, Write};
 use std::ops::Range;
 
 use drover_backup_protocol::block_bytes;
-use drover_backup_protocol::stream::{DiskHeader, Extent, Frame};
+use drover_backup_protocol::stream::{DiskHeader, Frame};
 use drover_backup_protocol::tracking::ChangedBlocks;
 use drover_migration::zero::is_zero;
+use drover_proto::v1::{AuditSlice, BackupConsistency, TakeBackup, WorkerReady};
 use drover_proto::{ApiError, Code};
 
 use super::session::broken;
@@ -16,6 +17,20 @@ use crate::storage::pools::explained;
 /// Maximum data per frame in bytes, unless a block is larger.
 const PIECE_BYTES: u64 = 1 << 20;
 
+/// How the disks of a VM were sent.
+pub(super) struct Sent {
+    pub(super) consistency: BackupConsistency,
+    /// Whether the job's slice was read.
+    pub(super) audited_slice: bool,
+    /// Why a guest with an agent was not frozen.
+    pub(super) freeze_failure: Option<String>,
+}
+
+/// The slice to audit. An older worker would reject its stream.
+pub(super) fn slice_of(order: &TakeBackup, ready: &WorkerReady) -> Option<AuditSlice> {
+    order.audit_slice.filter(|_| ready.knows_options && !order.audit)
+}
+
 /// A disk or an image that has no writer.
 pub(super) struct Source {
     /// The name used in messages, such as "volume root".
@@ -23,15 +38,23 @@ pub(super) struct Source {
     pub(super) header: DiskHeader,
     /// The data. If it is shorter than the disk, the rest is zero. `None`: the whole disk is zero.
     pub(super) content: Option<Box<dyn Content>>,
-    /// The blocks marked as changed. Set for [`Extent::Changes`] and [`Extent::Audit`].
+    /// The blocks marked as changed. `None`: they are unknown.
     pub(super) changed: Option<ChangedBlocks>,
+    /// The slice that the job audits.
+    pub(super) slice: Option<AuditSlice>,
 }
 
 impl Source {
     /// Writes the disk's header and data frames. Blocks on storage and on the worker.
     pub(super) fn send(mut self, output: &mut impl Write) -> Result<(), ApiError> {
-        let (size, extent) = (self.header.size_bytes, self.header.extent);
-        let (block, changed) = (block_bytes(size), self.changed.take());
+        let (size, unmarked_part) = (
+            self.header.size_bytes,
+            self.header.extent.unmarked_part(self.slice),
+        );
+        let (block, changed) = (
+            block_bytes(size),
+            self.changed.take().unwrap_or_else(|| ChangedBlocks::new(size)),
+        );
         let stored = self.content.as_ref().map_or(Ok(0), |content| content.bytes());
         let stored = stored.map_err(|error| self.unreadable(&error))?.min(size);
         (Frame::Disk(self.header.clone()).write_to(output)).map_err(broken)?;
@@ -41,16 +64,8 @@ impl Source {
             data: 0..0,
             buffer: Vec::new(),
         };
-        let runs = changed.iter().flat_map(ChangedBlocks::runs);
-        let marked = runs.map(|run| run.start * block..(run.end * block).min(size));
-        let mut at = 0;
-        // Append an empty range, so that the loop also handles the blocks after the last changed range.
-        for range in marked.chain(std::iter::once(size..size)) {
-            if extent != Extent::Changes {
-                sender.send(at..range.start, false, output)?;
-            }
-            at = range.end;
-            sender.send(range, true, output)?;
+        for (run, marked) in changed.runs_with(unmarked_part) {
+            sender.send(run.start * block..(run.end * block).min(size), marked, output)?;
         }
         Ok(())
     }
@@ -130,8 +145,7 @@ impl Sender {
 mod tests {
     use std::os::unix::fs::FileExt;
 
-    use drover_backup_protocol::stream::StreamReader;
-    use drover_proto::v1::BackupConsistency;
+    use drover_backup_protocol::stream::{Extent, StreamReader};
 
     use super::*;
 
@@ -143,7 +157,7 @@ mod tests {
     const UNTOUCHED: u8 = 0xee;
 
     /// Returns the source disk, the result of applying its stream over [`UNTOUCHED`], and the blocks flagged as changed.
-    fn transfer(extent: Extent) -> (Vec<u8>, Vec<u8>, Vec<u64>) {
+    fn transfer(extent: Extent, slice: Option<AuditSlice>) -> (Vec<u8>, Vec<u8>, Vec<u64>) {
         let (file, mut disk) = (tempfile::tempfile().unwrap(), vec![0; SIZE as usize]);
         for (at, length) in [(BLOCK + 5000, 10), (5 * BLOCK - 1, 20 * BLOCK), (STORED - 3, 3)] {
             let data = &mut disk[at as usize..][..length as usize];
@@ -164,6 +178,7 @@ mod tests {
             },
             content: Some(Box::new(file)),
             changed: (extent != Extent::Whole).then_some(changed),
+            slice,
         };
         let mut bytes = Vec::new();
         source.send(&mut bytes).unwrap();
@@ -192,25 +207,38 @@ mod tests {
 
     #[test]
     fn full_stream_pads_a_short_file_with_zeros() {
-        let (disk, copy, marks) = transfer(Extent::Whole);
+        let (disk, copy, marks) = transfer(Extent::Whole, None);
         assert!(copy == disk && marks.is_empty());
     }
 
     #[test]
     fn audit_stream_sends_all_blocks_and_flags_the_changed_ones() {
-        let (disk, copy, marks) = transfer(Extent::Audit);
+        let (disk, copy, marks) = transfer(Extent::Audit, None);
         assert!(copy == disk);
         assert_eq!(marks, MARKED);
     }
 
     #[test]
     fn incremental_stream_sends_only_changed_blocks_including_holes() {
-        let (mut expected, copy, _) = transfer(Extent::Changes);
+        let (mut expected, copy, _) = transfer(Extent::Changes, None);
         for (number, block) in (0..).zip(expected.chunks_mut(BLOCK as usize)) {
             if !MARKED.contains(&number) {
                 block.fill(UNTOUCHED);
             }
         }
         assert!(copy == expected);
+    }
+
+    #[test]
+    fn slice_audit_stream_has_unchanged_blocks_only_within_its_slice() {
+        // The whole disk is in part 0.
+        for (first, same) in [(0, Extent::Audit), (1, Extent::Changes)] {
+            let slice = AuditSlice {
+                first,
+                count: 1,
+                parts: 2,
+            };
+            assert!(transfer(Extent::SliceAudit, Some(slice)) == transfer(same, None));
+        }
     }
 }

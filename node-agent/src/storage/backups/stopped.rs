@@ -9,7 +9,7 @@ use drover_proto::ApiError;
 use drover_proto::v1::{BackupConsistency, TakeBackup, VmDisk, Volume, WorkerReady};
 
 use super::nbd::ExportReader;
-use super::send::Source;
+use super::send::{Sent, Source, slice_of};
 use super::session::{Run, Stream, interrupted};
 use crate::host::background::blocking;
 use crate::storage::content::Content;
@@ -22,7 +22,8 @@ pub(super) async fn send_disks(
     disks: &[(&VmDisk, &Volume)],
     ready: &WorkerReady,
     stream: &Stream,
-) -> Result<BackupConsistency, ApiError> {
+) -> Result<Sent, ApiError> {
+    let slice = slice_of(order, ready);
     let mut versions = Vec::new();
     for &(disk, volume) in disks {
         versions.push(version(run, disk, volume).await?);
@@ -35,6 +36,7 @@ pub(super) async fn send_disks(
                 "the tracking was audited".to_owned(),
                 Some(changed),
             ),
+            Ok(changed) if slice.is_some() => (Extent::SliceAudit, String::new(), Some(changed)),
             Ok(changed) => (Extent::Changes, String::new(), Some(changed)),
             Err(why) => (Extent::Whole, why, None),
         };
@@ -48,6 +50,7 @@ pub(super) async fn send_disks(
             },
             content,
             changed,
+            slice,
         };
         let mut output = stream.clone();
         blocking(move || source.send(&mut output)).await?;
@@ -61,7 +64,11 @@ pub(super) async fn send_disks(
             return Err(interrupted(message));
         }
     }
-    Ok(BackupConsistency::Stopped)
+    Ok(Sent {
+        consistency: BackupConsistency::Stopped,
+        audited_slice: slice.is_some(),
+        freeze_failure: None,
+    })
 }
 
 async fn version(run: &Run<'_>, disk: &VmDisk, volume: &Volume) -> Result<String, ApiError> {

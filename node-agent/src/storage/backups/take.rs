@@ -1,15 +1,17 @@
-//! Takes a backup: sends the VM's disks, its kernel and initrd, and the end of the stream.
+//! Takes a backup: sends the VM's disks, its kernel and initrd, any warnings, and the end of the stream.
 
 use std::fs::File;
 use std::io::{self, ErrorKind};
 use std::path::Path;
 use std::sync::Arc;
 
-use drover_backup_protocol::stream::{DiskHeader, Extent, Frame};
+use drover_backup_protocol::stream::{DiskHeader, Extent, Frame, write_warning};
 use drover_backup_protocol::worker::Step;
 use drover_backup_protocol::{INITRD_SLOT, KERNEL_SLOT};
+use drover_proto::backups::WARNINGS_MAX;
 use drover_proto::v1::{
-    BackupConsistency, BackupDisk, BackupJobResult, TakeBackup, VmDisk, Volume, WorkerBackup, worker_request,
+    BackupConsistency, BackupDisk, BackupJobResult, TakeBackup, VmDisk, VmSpec, Volume, WorkerBackup,
+    worker_request,
 };
 use drover_proto::{ApiError, Code};
 
@@ -36,24 +38,20 @@ pub(super) async fn take(
         ));
     };
     let disks: Vec<(&VmDisk, &Volume)> = spec.disks.iter().zip(&order.volumes).collect();
-    let named = |slot, name: &str| BackupDisk {
-        slot,
-        name: name.to_owned(),
-        ..BackupDisk::default()
-    };
-    let mut listed: Vec<BackupDisk> = spec
-        .disks
+    let mut warnings: Vec<String> = order
+        .warnings
         .iter()
-        .map(|disk| named(disk.slot, &disk.volume))
+        .map(|warning| warning.message.clone())
         .collect();
-    let mut images = Vec::new();
-    for (slot, name) in [(KERNEL_SLOT, &spec.kernel), (INITRD_SLOT, &spec.initrd)] {
-        let (config, image) = (run.config.clone(), name.clone());
-        if let Some(source) = blocking(move || open_image(&config.images_dir, slot, &image)).await? {
-            listed.push(named(slot, name));
-            images.push(source);
-        }
-    }
+    let images = open_images(run, spec, &mut warnings).await?;
+    let volumes = spec.disks.iter().map(|disk| BackupDisk {
+        slot: disk.slot,
+        name: disk.volume.clone(),
+        ..BackupDisk::default()
+    });
+    let listed = volumes
+        .chain(images.iter().map(|image| image.entry.clone()))
+        .collect();
     let work = worker_request::Work::Backup(WorkerBackup {
         repository: run.job.repository.clone(),
         job: run.job.id.clone(),
@@ -67,16 +65,22 @@ pub(super) async fn take(
         Step::Ready(ready) => ready,
         Step::Done(result) => return Ok(result.job.unwrap_or_default()),
     };
-    let stream = session.stream();
+    let (stream, mut audited_slice) = (session.stream(), false);
     let sending = async {
         pause_point("agent.before_backup_disks").await;
-        let consistency = match order.epoch {
+        let sent = match order.epoch {
             0 => stopped::send_disks(run, order, &disks, &ready, &stream).await?,
             _ => running::send_disks(run, order, &disks, &ready, &stream, vmm).await?,
         };
         pause_point("agent.after_backup_disks").await;
+        audited_slice = sent.audited_slice;
+        warnings.extend(sent.freeze_failure.as_deref().map(not_frozen));
+        let stored = match ready.knows_options {
+            true => std::mem::take(&mut warnings),
+            false => Vec::new(),
+        };
         let output = stream.clone();
-        blocking(move || send_rest(images, consistency, output)).await
+        blocking(move || send_rest(images, &stored, sent.consistency, output)).await
     };
     // A backup writes nothing on this host, so it need not wait for a thread that hangs in storage.
     let transfer = async {
@@ -86,49 +90,99 @@ pub(super) async fn take(
             sent = sending => sent,
         }
     };
-    session.finish(transfer).await
+    let mut result = session.finish(transfer).await?;
+    result.audited_slice = audited_slice;
+    // An older worker cannot store warnings, but the cluster still gets them.
+    if let Some(backup) = &mut result.backup {
+        for text in warnings.into_iter().take(WARNINGS_MAX) {
+            backup
+                .warnings
+                .push(ApiError::new(Code::BackupDegraded, text).into());
+        }
+    }
+    Ok(result)
+}
+
+fn not_frozen(cause: &str) -> String {
+    format!(
+        "the backup is only crash-consistent, because the guest's file systems were not frozen: {cause}; check qemu-guest-agent in the guest"
+    )
 }
 
 fn send_rest(
-    images: Vec<Source>,
+    images: Vec<Image>,
+    warnings: &[String],
     consistency: BackupConsistency,
     mut output: Stream,
 ) -> Result<(), ApiError> {
     for image in images {
-        image.send(&mut output)?;
+        image.source.send(&mut output)?;
+    }
+    for warning in warnings {
+        write_warning(&mut output, warning).map_err(broken)?;
     }
     Frame::End(consistency).write_to(&mut output).map_err(broken)?;
     output.end();
     Ok(())
 }
 
-/// Opens a kernel or initrd; `None` if the VM has none or the host lacks the file. A missing file is not an error,
-/// because a VM can migrate to a host without its kernel and must still be backed up.
-fn open_image(folder: &Path, slot: u32, name: &str) -> Result<Option<Source>, ApiError> {
-    if !is_image_name(name) {
-        return Ok(None);
-    }
-    let unusable = |error: io::Error| ApiError::new(Code::ImageUnusable, format!("image {name}: {error}"));
-    let file = match File::open(folder.join(name)) {
-        Err(error) if error.kind() == ErrorKind::NotFound => {
-            tracing::warn!(
-                image = name,
-                "the backup leaves out an image that this host does not have"
-            );
-            return Ok(None);
+/// An open kernel or initrd.
+struct Image {
+    entry: BackupDisk,
+    source: Source,
+}
+
+/// Opens the VM's kernel and initrd. A missing file is only a warning, because a VM can migrate to a host without its kernel
+/// and must still be backed up.
+async fn open_images(
+    run: &Run<'_>,
+    spec: &VmSpec,
+    warnings: &mut Vec<String>,
+) -> Result<Vec<Image>, ApiError> {
+    let mut images = Vec::new();
+    for (slot, name) in [(KERNEL_SLOT, &spec.kernel), (INITRD_SLOT, &spec.initrd)] {
+        if !is_image_name(name) {
+            continue;
         }
-        opened => opened.map_err(unusable)?,
-    };
+        let (config, image) = (run.config.clone(), name.clone());
+        match blocking(move || Ok(open_image(&config.images_dir, slot, image))).await? {
+            Ok(image) => images.push(image),
+            Err(error) if error.kind() == ErrorKind::NotFound => warnings.push(format!(
+                "the backup lacks image {name}, because its host does not have it; import the image again"
+            )),
+            Err(error) => {
+                return Err(ApiError::new(
+                    Code::ImageUnusable,
+                    format!("image {name}: {error}"),
+                ));
+            }
+        }
+    }
+    Ok(images)
+}
+
+/// The digest is that of the open file, because an import may replace the image at any time.
+fn open_image(folder: &Path, slot: u32, name: String) -> io::Result<Image> {
+    let (file, mut hasher) = (File::open(folder.join(&name))?, blake3::Hasher::new());
+    hasher.update_reader(&file)?;
     let header = DiskHeader {
         slot,
-        size_bytes: file.metadata().map_err(unusable)?.len(),
+        size_bytes: hasher.count(),
         extent: Extent::Whole,
         full_read: "changes of images are not tracked".to_owned(),
     };
-    Ok(Some(Source {
+    let source = Source {
         subject: format!("image {name}"),
         header,
         content: Some(Box::new(file)),
         changed: None,
-    }))
+        slice: None,
+    };
+    let entry = BackupDisk {
+        slot,
+        name,
+        blake3: hasher.finalize().to_hex().to_string(),
+        ..BackupDisk::default()
+    };
+    Ok(Image { entry, source })
 }

@@ -20,6 +20,7 @@ pub mod identity;
 #[cfg(test)]
 mod import_tests;
 pub(crate) mod imports;
+pub(crate) mod loose_files;
 pub mod mirrors;
 pub mod moves;
 pub(crate) mod source;

@@ -52,7 +52,7 @@ use self::moving_disks::{discard_copies, received_volumes};
 pub(crate) use self::nic_links::note_nic_links;
 pub(crate) use self::reporting::report_killed;
 pub use self::reporting::{abort, report_devices, report_vm};
-pub(crate) use self::tracking::{flush_timeout, note_destroyed, store_tracking};
+pub(crate) use self::tracking::{answer_timeout, flush_timeout, note_destroyed, store_tracking};
 use self::watchdog::Watchdog;
 pub(crate) use self::watchdog::run_of;
 use super::handle::{VmmHandle, wait_for_info};

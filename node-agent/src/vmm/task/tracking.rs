@@ -24,16 +24,28 @@ use crate::vmm::handle::{VmmHandle, wait_for_info};
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(60);
 /// Flush timeout after a VMM failure; shorter, because this host's storage may be the cause.
 const FAILED_FLUSH_TIMEOUT: Duration = Duration::from_secs(15);
+/// Timeout for the answer to `Destroy` of a VMM with tracked disks. On an overloaded host, an early kill would lose the records.
+const ANSWER_TIMEOUT: Duration = Duration::from_secs(15);
 /// Timeout for storing the records before the end of a run is reported.
 const STORE_TIMEOUT: Duration = Duration::from_secs(15);
 
-/// The timeout for saving the VMM's records; `None` unless it has tracked disks and its run has ended on this host.
-pub(crate) fn flush_timeout(info: &VmmInfo) -> Option<Duration> {
+/// Whether the VMM has tracked disks, and does not pass them to the target of a migration.
+fn has_records(info: &VmmInfo) -> bool {
     let has_left = info
         .migration
         .as_ref()
         .is_some_and(|migration| migration.outgoing);
-    if info.tracking() == VmmTracking::Unspecified || has_left {
+    info.tracking() != VmmTracking::Unspecified && !has_left
+}
+
+/// The timeout for the answer to `Destroy`; `None` unless the VMM has tracked disks and its run is not known to have ended.
+pub(crate) fn answer_timeout(info: &VmmInfo) -> Option<Duration> {
+    (has_records(info) && flush_timeout(info).is_none()).then_some(ANSWER_TIMEOUT)
+}
+
+/// The timeout for saving the VMM's records; `None` unless it has tracked disks and its run has ended on this host.
+pub(crate) fn flush_timeout(info: &VmmInfo) -> Option<Duration> {
+    if !has_records(info) {
         return None;
     }
     let has_rebooted = (info.reason.as_ref()).is_some_and(|reason| reason.code == Code::GuestReset.as_str());
@@ -100,6 +112,9 @@ async fn store(context: &Context, vmm: &VmmHandle, volumes: Vec<Volume>) {
     for (volume, record) in records.unwrap_or_default() {
         stores.push(store_one(context, volume, record));
     }
+    if stores.is_empty() {
+        tracing::warn!(vmm = %vmm.id, "it has left no changed blocks, so the next backup reads its disks completely");
+    }
     join_all(stores).await;
 }
 
@@ -115,7 +130,13 @@ fn read(path: &Path, mut volumes: Vec<Volume>) -> Vec<(Volume, Record)> {
         return Vec::new();
     };
     let with_volume = |(path, record): (String, Record)| {
-        let index = volumes.iter().position(|volume| is_path_of(&path, volume))?;
+        let Some(index) = volumes.iter().position(|volume| is_path_of(&path, volume)) else {
+            tracing::warn!(
+                ?path,
+                "dropping the changed blocks of a disk that is not a volume of the run"
+            );
+            return None;
+        };
         Some((volumes.swap_remove(index), record))
     };
     Record::read_list(BufReader::new(file))

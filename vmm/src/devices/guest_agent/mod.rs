@@ -99,6 +99,7 @@ pub struct GuestAgent {
     is_open: bool,
     /// An agent has answered since the port was opened, and does not hang. Firmware opens the port too.
     is_connected: bool,
+    was_connected: bool,
     sync_id: u32,
     exchange: Exchange,
     /// Time since the last request was sent.
@@ -125,6 +126,7 @@ impl GuestAgent {
         let mut agent = Self {
             is_open: save.port_open,
             is_connected: save.port_open && save.connected,
+            was_connected: save.connected,
             sync_id: save.sync_id,
             freeze: if save.must_thaw {
                 Freeze::MustThaw
@@ -158,6 +160,11 @@ impl GuestAgent {
         self.is_connected
     }
 
+    /// Whether an agent was ever connected to this VMM, even if it hangs or has ended.
+    pub(crate) fn was_connected(&self) -> bool {
+        self.was_connected
+    }
+
     fn may_be_frozen(&self) -> bool {
         !matches!(self.freeze, Freeze::Thawed | Freeze::Wanted)
     }
@@ -170,6 +177,7 @@ impl GuestAgent {
         self.give_up_freeze("the guest agent has disconnected");
         *self = Self {
             is_open,
+            was_connected: self.was_connected,
             sync_id: self.sync_id,
             freeze: self.freeze,
             freeze_failure: std::mem::take(&mut self.freeze_failure),
@@ -369,7 +377,9 @@ impl GuestAgent {
 
     fn on_line(&mut self, line: &Line) {
         match self.exchange {
-            Exchange::Syncing if line.is_sync(self.sync_id) => self.is_connected = true,
+            Exchange::Syncing if line.is_sync(self.sync_id) => {
+                (self.is_connected, self.was_connected) = (true, true)
+            }
             Exchange::Idle | Exchange::Syncing => return,
             // A thaw can fail for some file systems, so only the status counts.
             Exchange::Awaiting(Command::Thaw) => return self.send(Command::FreezeStatus),

@@ -315,3 +315,14 @@ proptest! {
         pair.assert_thawed();
     }
 }
+
+#[test]
+fn an_agent_that_has_ended_differs_from_one_that_never_answered() {
+    let mut silent = GuestAgent::default();
+    silent.set_open(true);
+    assert!(!silent.was_connected());
+    let mut ended = Pair::connected().host;
+    assert!(GuestAgent::saved(&ended.save()).was_connected());
+    ended.set_open(false);
+    assert!(ended.was_connected() && !ended.is_connected());
+}

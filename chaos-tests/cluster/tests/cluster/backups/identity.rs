@@ -62,7 +62,7 @@ fn a_restore_into_a_new_cluster_keeps_uuid_macs_uefi_variables_and_cloud_init() 
     if !require(&[Capability::Restic]) {
         return;
     }
-    let Some(old) = StorageCluster::or_skip(Layout::Local, 0) else {
+    let Some(old) = StorageCluster::without_guests_or_skip(Layout::Local) else {
         return;
     };
     create_uefi_vm(&old);
@@ -80,7 +80,7 @@ fn a_restore_into_a_new_cluster_keeps_uuid_macs_uefi_variables_and_cloud_init() 
     );
     drop(old);
 
-    let new = StorageCluster::or_skip(Layout::Local, 0).unwrap();
+    let new = StorageCluster::without_guests_or_skip(Layout::Local).unwrap();
     shell(&new, &format!("cp -a {}/* .", safe.path().display()));
     open_store(&new, "--key");
     new.run(&format!("backup restore {VM}@latest --yes"));

@@ -65,6 +65,21 @@ fn backups_stay_incremental_across_migrations_upgrades_moves_and_stops() {
 }
 
 #[test]
+fn a_stop_right_after_a_migration_keeps_the_changed_blocks() {
+    let Some(cluster) = with_store(Layout::Shared) else {
+        return;
+    };
+    cluster.boot(VM, 0);
+    let (host, _) = cluster.await_runs_exactly_once(VM);
+    back_up(&cluster);
+    cluster.run(&format!("migrate {VM} {}", host_name(next(host))));
+    cluster.stop(VM);
+    let stopped = back_up(&cluster);
+    stopped.assert_increment();
+    assert_equal(&cluster, &stopped);
+}
+
+#[test]
 fn a_backup_has_the_disks_of_its_instant_and_an_audit_finds_foreign_writes() {
     let Some(cluster) = with_store(Layout::Shared) else {
         return;

@@ -6,10 +6,8 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use drover_chaos_cluster::cluster::CLUSTER_ID;
 use drover_proto::backup_file;
 use drover_proto::v1::OperationState;
-use serde_json::Value;
 
 use super::*;
-use crate::storage_cluster::files_in;
 
 /// The policy must exist before its first time of day has come.
 const LEAD: Duration = Duration::from_secs(10);
@@ -57,7 +55,7 @@ fn assert_state_is_saved(cluster: &StorageCluster) {
 
 #[test]
 fn a_policy_runs_once_at_each_time_and_prunes_only_its_own_backups() {
-    let Some(mut cluster) = with_store(Layout::Shared) else {
+    let Some(mut cluster) = with_store_without_guests(Layout::Shared) else {
         return;
     };
     cluster.create_vm("unselected", &[]);
@@ -81,8 +79,7 @@ fn a_policy_runs_once_at_each_time_and_prunes_only_its_own_backups() {
     cluster.start_controller(leader);
     let second = await_run(&cluster, minute + 1, 2);
 
-    let ids: Vec<String> = list(&cluster).into_iter().map(|backup| backup.id).collect();
-    assert_eq!(ids, [second.id.as_str(), manual.id.as_str()]);
+    assert_eq!(ids(&cluster), [second.id.as_str(), manual.id.as_str()]);
     assert_eq!(succeeded(&cluster, "backup"), 3);
     assert!(packs.iter().any(|pack| !pack.exists()), "no space was freed");
     check_repository(&cluster, &second);

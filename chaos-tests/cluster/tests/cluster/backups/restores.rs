@@ -5,13 +5,6 @@ use std::path::Path;
 use drover_proto::v1::{VmDeviceState, VmState};
 
 use super::*;
-use crate::storage_cluster::files_in;
-
-#[track_caller]
-fn assert_refused(cluster: &StorageCluster, line: &str, code: &str) {
-    let printed = cluster.try_run(line).expect_err("the command must fail");
-    assert!(printed.contains(&format!("[{code}]")), "ctl {line}: {printed}");
-}
 
 fn uuid_of(cluster: &Cluster, vm: &str) -> String {
     let vm = cluster.client.vm(vm).expect("the VM exists");
@@ -103,7 +96,7 @@ fn a_backup_is_restored_in_place_as_a_new_vm_and_as_attached_disks() {
 
 #[test]
 fn a_wrong_key_and_a_damaged_pack_are_refused_and_change_nothing() {
-    let Some(cluster) = with_store(Layout::Shared) else {
+    let Some(cluster) = with_store_without_guests(Layout::Shared) else {
         return;
     };
     let (intact, intact_contents) = (back_up(&cluster), cluster.contents(VM));
@@ -116,17 +109,8 @@ fn a_wrong_key_and_a_damaged_pack_are_refused_and_change_nothing() {
     cluster.run(&add_store(&cluster, &format!("--key {KEY_FILE}")));
     cluster.run(&format!("backup verify {VM}"));
 
-    // The largest new pack has only data of the second volume, so a restore fails after it has written the first.
-    let packs = cluster.scratch().join(intact.repository()).join("data");
-    let old_packs = files_in(&packs);
-    write_noise(&cluster, DATA, 5, 4);
-    back_up(&cluster);
-    let new_packs = files_in(&packs)
-        .into_iter()
-        .filter(|pack| !old_packs.contains(pack));
-    let pack = new_packs
-        .max_by_key(|pack| fs::metadata(pack).unwrap().len())
-        .expect("a new pack");
+    // A restore fails after it has written the first volume.
+    let (_, pack) = back_up_new_pack(&cluster);
     let mut bytes = fs::read(&pack).unwrap();
     let middle = bytes.len() / 2;
     bytes[middle] ^= 1;

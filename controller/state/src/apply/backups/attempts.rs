@@ -4,25 +4,28 @@ use std::collections::BTreeSet;
 
 use drover_proto::v1::backup_job::Work;
 use drover_proto::v1::{
-    BackedUpVm, BackupTask, CommandResponse, EndBackupTask, ReportBackupJob, StartBackupTask, TakeBackup, Vm,
-    Volume,
+    BackedUpVm, BackupTask, CommandResponse, EndBackupTask, ExcludedDisk, MaintainBackups, StartBackupTask,
+    TakeBackup, Vm, Volume,
 };
 use drover_proto::{ApiError, Code, text};
 
 use crate::apply::{Applied, Tx, applied, bounded};
+use crate::backups::audits::{AUDIT_ATTEMPTS_MAX, choose_audit, skip_audit};
 use crate::backups::due::retention;
-use crate::backups::saved::{checked_backup, is_backup_id};
-use crate::backups::settings::store_fault;
-use crate::backups::tasks::{check_attempt, check_possible, host_for, is_fatal, may_succeed_elsewhere};
+use crate::backups::health::{expected_health, knows_options, may_have_protected};
+use crate::backups::tasks::{
+    check_attempt, check_possible, host_for, is_fatal, is_urgent, may_succeed_elsewhere,
+};
 use crate::fields::listed;
 use crate::hosts::host_name;
-use crate::levels::COPY_RULES;
+use crate::levels::{BACKUP_HEALTH, COPY_RULES};
 use crate::limits::{
-    BACKUP_ATTEMPTS_MAX, BACKUP_RETRY_MS, OPERATION_NOTES_MAX, SCHEDULED_BACKUP_ATTEMPTS_MAX, VOLUMES_MAX,
+    BACKUP_ATTEMPTS_MAX, BACKUP_RETRY_MS, OPERATION_NOTES_MAX, RESTORE_EXCUSED_ATTEMPTS_MAX,
+    RESTORE_RETRY_MS_MAX, SCHEDULED_BACKUP_ATTEMPTS_MAX, VOLUMES_MAX,
 };
 use crate::networks::forwards::forwards_to;
 use crate::state::backups::{
-    TaskBy, is_read, is_waiting, job_id, restored_images, staged, work_mut, work_of,
+    TaskBy, is_read, is_waiting, policy_of, restored_images, staged, work_mut, work_of,
 };
 use crate::state::{State, epoch_of, occupies, spec_of};
 use crate::storage::images::image_on;
@@ -35,6 +38,19 @@ fn describe_vm(state: &State, vm: &Vm, take: &mut TakeBackup) {
     let mut spec = spec_of(vm).clone();
     assign_slots(&mut spec);
     spec.disks.retain(|disk| disk.detach_revision == 0);
+    let excluded = spec.disks.iter().filter_map(|disk| {
+        let volume = state
+            .volume(&disk.volume)
+            .filter(|volume| volume.backup_excluded)?;
+        Some(ExcludedDisk {
+            slot: disk.slot,
+            volume: volume.name.clone(),
+            uuid: volume.uuid.clone(),
+        })
+    });
+    let excluded: Vec<ExcludedDisk> = excluded.collect();
+    spec.disks
+        .retain(|disk| excluded.iter().all(|left_out| left_out.volume != disk.volume));
     spec.nics.retain(|nic| nic.detach_revision == 0 && !nic.unplugged);
     let volumes = spec.disks.iter().filter_map(|disk| state.volume(&disk.volume));
     take.volumes = volumes.cloned().collect();
@@ -58,15 +74,18 @@ fn describe_vm(state: &State, vm: &Vm, take: &mut TakeBackup) {
             true => forwards_to(state, &spec.name),
             false => Vec::new(),
         },
+        excluded,
         spec: Some(spec),
     });
 }
 
 /// Whether another attempt may succeed. After damage, a backup begins a new generation.
-fn is_worth_retrying(task: &BackupTask, code: Code) -> bool {
+fn is_worth_retrying(state: &State, task: &BackupTask, code: Code) -> bool {
     match code {
         Code::BackupInterrupted | Code::StoreUnreachable | Code::RepositoryLocked => true,
         Code::BackupDamaged => matches!(work_of(task), Work::Take(_)),
+        // A required freeze has failed.
+        Code::SnapshotFailed => task.scheduled && state.feature_level >= BACKUP_HEALTH,
         _ => false,
     }
 }
@@ -159,17 +178,36 @@ impl Tx<'_> {
             return;
         }
         let (uuid, store) = (task.uuid.clone(), task.store.clone());
-        let applies_retention = task.scheduled && task.prunes;
+        let (prunes, scheduled, attempts) = (task.prunes, task.scheduled, task.attempts);
+        let has_health = state.feature_level >= BACKUP_HEALTH;
+        let reads_slices = state
+            .host(&task.host)
+            .is_some_and(|host| knows_options(state, host));
         match work_mut(task) {
             Work::Take(take) => {
                 take.time_ms = now_ms;
                 if let Some(vm) = state.vm_with_uuid(&uuid) {
                     describe_vm(state, vm, take);
                 }
+                if has_health
+                    && scheduled
+                    && let Some(record) = state.backups.record(&uuid, &store)
+                {
+                    let policy = state.backups.policies.get(&take.policy).map(policy_of);
+                    choose_audit(
+                        take,
+                        record,
+                        policy.map_or(0, |policy| policy.audit_days),
+                        reads_slices,
+                    );
+                    if attempts > AUDIT_ATTEMPTS_MAX {
+                        skip_audit(take);
+                    }
+                }
             }
             Work::Maintain(work) => {
                 work.time_ms = now_ms;
-                if applies_retention {
+                if prunes && (scheduled || work.prune) {
                     work.retention = retention(state, &store, &uuid);
                 }
                 let record = state.backups.record(&uuid, &store);
@@ -178,6 +216,9 @@ impl Tx<'_> {
                     .unwrap_or_default();
                 let last_good = record.and_then(|record| record.last_good.as_ref());
                 work.last_good_backup = last_good.map(|last| last.id.clone()).unwrap_or_default();
+                if has_health {
+                    self.begin_survey(&uuid, &store, prunes, work);
+                }
             }
             Work::Read(read) => {
                 // Use new content ids: the host of an earlier attempt may still write to the old files.
@@ -190,6 +231,33 @@ impl Tx<'_> {
                 self.task_event("backup.reading", task, message.into());
             }
         }
+    }
+
+    /// Gives a maintenance attempt the known health, and prepares the record for the loss of its report.
+    fn begin_survey(&mut self, uuid: &str, store: &str, prunes: bool, work: &mut MaintainBackups) {
+        let settings = self.state.backups.store(store).cloned().unwrap_or_default();
+        let record = self.record_in(uuid, store);
+        let mut expected = expected_health(&settings, record);
+        if !work.expire_through.is_empty() {
+            // An earlier attempt may have deleted even the last good backup.
+            expected.known.retain(|id| expected.protected.contains(id));
+        }
+        (work.health, work.has_protected) = (Some(expected), prunes && may_have_protected(record));
+        // A later suspicion sets this again, and so outlasts the attempt's result.
+        record.needs_verification &= work.verify_parts != 1;
+        // Without a report, the backups that the attempt has deleted must not count as missing.
+        if prunes && let Some(health) = &mut record.health {
+            health
+                .known
+                .retain(|id| health.protected.contains(id) || health.missing.contains(id));
+        }
+    }
+
+    /// Withdraws a running attempt without counting it.
+    pub(super) fn postpone_attempt(&mut self, mut task: BackupTask) {
+        task.excused_attempts += u32::from(!task.host.is_empty());
+        self.withdraw_attempt(&mut task);
+        self.state.backups.tasks.insert(task.number, task);
     }
 
     /// Withdraws the job from its host, and schedules the removal of the volume data that the job wrote.
@@ -215,17 +283,31 @@ impl Tx<'_> {
     }
 
     /// Fails the attempt, and schedules a retry with backoff if the error is retryable.
-    fn fail_attempt(&mut self, mut task: BackupTask, fault: &ApiError) {
+    pub(super) fn fail_attempt(&mut self, mut task: BackupTask, fault: &ApiError) {
         self.withdraw_attempt(&mut task);
-        let attempts = task.attempts;
+        let attempts = task.attempts.saturating_sub(task.excused_attempts);
         let attempts_max = match task.scheduled {
             true => SCHEDULED_BACKUP_ATTEMPTS_MAX,
             false => BACKUP_ATTEMPTS_MAX,
         };
-        if !is_worth_retrying(&task, fault.code) && !may_succeed_elsewhere(self.state, &task, fault.code) {
+        let waits_for_store = matches!(fault.code, Code::StoreUnreachable | Code::RepositoryLocked);
+        if waits_for_store
+            && is_urgent(self.state, &task)
+            && task.excused_attempts < RESTORE_EXCUSED_ATTEMPTS_MAX
+        {
+            let delay_ms = BACKUP_RETRY_MS.saturating_mul(4_u64.saturating_pow(task.excused_attempts));
+            task.retry_ms = self.now_ms.saturating_add(delay_ms.min(RESTORE_RETRY_MS_MAX));
+            task.interruption = Some(fault.to_reason());
+            task.excused_attempts += 1;
+        } else if !is_worth_retrying(self.state, &task, fault.code)
+            && !may_succeed_elsewhere(self.state, &task, fault.code)
+        {
             task.failure = Some(fault.to_reason());
         } else if attempts >= attempts_max {
-            let message = text![format!("{attempts} attempts have failed; the last: "), fault];
+            let message = text![
+                format!("{} attempts have failed; the last: ", task.attempts),
+                fault
+            ];
             task.failure = Some(ApiError::typed(fault.code, message).to_reason());
         } else {
             let delay_ms = BACKUP_RETRY_MS * 4_u64.pow(attempts.saturating_sub(1));
@@ -276,62 +358,8 @@ impl Tx<'_> {
         has_any
     }
 
-    pub(in crate::apply) fn report_backup_job(&mut self, report: &ReportBackupJob) -> Applied {
-        let mut tasks = self.state.backups.tasks.find(TaskBy::Host, &report.host);
-        let Some(mut task) = tasks.find(|task| job_id(task) == report.job).cloned() else {
-            return Ok(CommandResponse::default());
-        };
-        if let Some(why) = report.failure.as_ref().map(bounded) {
-            if task.filled {
-                self.skip_image_host(task);
-                return Ok(applied());
-            }
-            let fault = store_fault(&task.store, ApiError::reported(&why.code, &why));
-            if fault.code != Code::RepositoryLocked {
-                task.failed_hosts.push(report.host.clone());
-            }
-            self.fail_attempt(task, &fault);
-            return Ok(applied());
-        }
-        let result = report.result.clone().unwrap_or_default();
-        match work_of(&task) {
-            Work::Take(take) => {
-                match checked_backup(result.backup.unwrap_or_default(), &task.store, &task.uuid) {
-                    Ok(backup) => self.note_backup(&task, take.audit, backup),
-                    Err(fault) => {
-                        self.fail_attempt(task, &fault);
-                        return Ok(applied());
-                    }
-                }
-            }
-            Work::Maintain(work) => {
-                let newest = Some(result.newest_backup.as_str()).filter(|id| is_backup_id(id));
-                // Verification must fail if the store has lost the repository.
-                if work.verify_parts > 0 && newest.is_none() {
-                    let message = format!("backup store {} has no backup of the VM to verify", task.store);
-                    self.fail_attempt(task, &ApiError::new(Code::BackupNotFound, message));
-                    return Ok(applied());
-                }
-                self.note_maintenance(&task, work, newest.unwrap_or_default());
-            }
-            Work::Read(_) => {
-                if !task.filled {
-                    // The job's host may not have reported its new images yet.
-                    let is_left_out =
-                        |host: &str| host != task.host && task.image_hosts.iter().all(|name| name != host);
-                    self.note_missing_images(&task, is_left_out);
-                }
-                task.filled = true;
-                self.pass_to_next_image_host(task);
-                return Ok(applied());
-            }
-        }
-        self.state.backups.tasks.remove(&task.number);
-        Ok(applied())
-    }
-
     /// Ends an attempt after the volumes are written, and starts another if a further host needs the images.
-    fn pass_to_next_image_host(&mut self, mut task: BackupTask) {
+    pub(super) fn pass_to_next_image_host(&mut self, mut task: BackupTask) {
         let host = std::mem::take(&mut task.host);
         task.image_hosts.retain(|name| *name != host);
         task.interruption = None;
@@ -342,13 +370,13 @@ impl Tx<'_> {
     }
 
     /// Skips a host that failed to receive the images. The restore need not wait, because the VM can run elsewhere.
-    fn skip_image_host(&mut self, task: BackupTask) {
+    pub(super) fn skip_image_host(&mut self, task: BackupTask) {
         self.note_missing_images(&task, |host| host == task.host);
         self.pass_to_next_image_host(task);
     }
 
     /// Reports the hosts that lack a restored image, in an event and in a note of the operation.
-    fn note_missing_images(&mut self, task: &BackupTask, is_left_out: impl Fn(&str) -> bool) {
+    pub(super) fn note_missing_images(&mut self, task: &BackupTask, is_left_out: impl Fn(&str) -> bool) {
         for image in restored_images(task) {
             let without = self.state.hosts().filter(|host| image_on(host, image).is_none());
             let hosts = without.map(host_name).filter(|name| is_left_out(name));
@@ -360,16 +388,19 @@ impl Tx<'_> {
                     listed(&hosts),
                     task.restored_vm
                 );
-                if self.state.feature_level >= COPY_RULES
-                    && let Some(operation) = self.state.operations.get_mut(&task.number)
-                    && operation.notes.len() < OPERATION_NOTES_MAX
-                {
-                    operation
-                        .notes
-                        .push(ApiError::new(Code::ImageNotFound, message.as_str()).to_reason());
+                if self.state.feature_level >= COPY_RULES {
+                    self.add_task_note(task, &ApiError::new(Code::ImageNotFound, message.as_str()));
                 }
                 self.event("backup.image_missing", format!("image/{image}"), message);
             }
+        }
+    }
+
+    pub(super) fn add_task_note(&mut self, task: &BackupTask, note: &ApiError) {
+        if let Some(operation) = self.state.operations.get_mut(&task.number)
+            && operation.notes.len() < OPERATION_NOTES_MAX
+        {
+            operation.notes.push(note.to_reason());
         }
     }
 
@@ -378,6 +409,16 @@ impl Tx<'_> {
             return Ok(CommandResponse::default());
         };
         self.withdraw_attempt(&mut task);
+        // A refused deletion has changed nothing, and is no fault of the repository.
+        if self.state.feature_level >= BACKUP_HEALTH
+            && matches!(work_of(&task), Work::Maintain(work) if !work.delete.is_empty())
+            && end
+                .failure
+                .as_ref()
+                .is_some_and(|why| why.code == Code::BackupProtected.as_str())
+        {
+            return Ok(applied());
+        }
         self.note_unfinished_deletion(&task);
         if let Some(why) = &end.failure {
             let why = self.stored(bounded(why));
@@ -388,6 +429,7 @@ impl Tx<'_> {
 
     /// Drops the backup tasks after a cluster restore. Their data is kept, because it may have been committed since.
     pub(in crate::apply) fn end_restored_backup_tasks(&mut self) {
+        self.distrust_backup_records();
         for task in self.state.backups.tasks.values().cloned().collect::<Vec<_>>() {
             if task.prunes && !task.host.is_empty() {
                 self.record_mut(&task).pruning_host.clone_from(&task.host);

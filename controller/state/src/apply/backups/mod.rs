@@ -1,7 +1,9 @@
 //! Applies the backup commands. `crate::backups` has the backup rules.
 
 mod attempts;
+mod health;
 mod records;
+mod reports;
 mod requests;
 mod restores;
 mod settings;

@@ -1,24 +1,30 @@
 //! Restores a VM from a backup: in place, as a new VM, or as the same VM in a cluster that does not have it. `staging`
 //! describes the steps. The VM is stopped afterwards.
 
+mod excluded;
+mod images;
+
 use std::collections::BTreeMap;
 
 use drover_proto::v1::{
-    BackupTask, CommandResponse, CreateNetwork, ReadBackupDisk, Reason, RestoreVmBackup,
-    RestoreVmBackupRequest, StopVm, Vm, VmDisk, VmNic, VmSpec, VmState, Volume,
+    BackupTask, CommandResponse, CreateNetwork, Reason, RestoreVmBackup, RestoreVmBackupRequest, StopVm, Vm,
+    VmDisk, VmNic, VmSpec, VmState, Volume,
 };
 use drover_proto::{ApiError, Code, text};
 
+use self::excluded::keep_excluded;
+use self::images::{images_to_read, name_images};
 use crate::access::mapped;
 use crate::apply::boot::new_variables_name;
 use crate::apply::restore_specs::forget_identity;
 use crate::apply::{Applied, Tx, applied};
+use crate::backups::health::is_lost;
 use crate::backups::pools::choose_pools;
 use crate::backups::saved::Saved;
 use crate::backups::tasks::image_hosts;
-use crate::fields::{self, invalid, quoted};
-use crate::levels::COPY_RULES;
-use crate::limits::{INITRD_BACKUP_SLOT, KERNEL_BACKUP_SLOT};
+use crate::fields::{self, invalid, listed, quoted};
+use crate::levels::{BACKUP_HEALTH, COPY_RULES};
+use crate::limits::DISKS_MAX;
 use crate::networks::addresses::assign_addresses;
 use crate::networks::forwards::forwards_to;
 use crate::operations::conflicts::{Intent, check_free, check_name_not_restored};
@@ -145,10 +151,14 @@ fn restore_notes(
 ) -> Vec<Reason> {
     let then = VmSpec {
         host: saved.pin.clone(),
+        // Renamed images have their own notes.
+        kernel: spec.kernel.clone(),
+        initrd: spec.initrd.clone(),
         ..saved.spec.clone()
     };
     let now = state.vm_with_uuid(&task.uuid).map(spec_of);
-    let mut notes = copy_notes::against_copy(&then, now, spec);
+    let last_labels = state.backup_owner(&task.uuid).map(|(_, labels)| labels);
+    let mut notes = copy_notes::against_copy(&then, now, last_labels, spec);
     match now {
         Some(now) if keeps_identity(asked) => {
             notes.extend(copy_notes::changes(now, spec, forwards_to(state, &now.name)))
@@ -159,19 +169,83 @@ fn restore_notes(
     if now.is_none() && keeps_identity(asked) {
         notes.extend(copy_notes::device_changes(&then, spec));
     }
+    let copied = then
+        .disks
+        .iter()
+        .filter(|disk| disk.read_only)
+        .filter_map(|disk| {
+            let (_, copy) = staged(task).into_iter().find(|(slot, _)| *slot == disk.slot)?;
+            (copy.name != disk.volume).then(|| format!("{} as {}", disk.volume, copy.name))
+        });
+    let copied: Vec<String> = copied.collect();
+    notes.extend(copy_notes::note(
+        Code::SettingChanged,
+        "read-only volumes are restored as copies",
+        &copied,
+    ));
+    notes.extend(pool_note(asked, saved, task));
+    notes
+}
+
+/// Names the volumes that are in neither their previous pool nor the requested one.
+fn pool_note(asked: &RestoreVmBackupRequest, saved: &Saved, task: &BackupTask) -> Option<Reason> {
     let moved = staged(task).into_iter().filter_map(|(slot, volume)| {
-        let at = then.disks.iter().position(|disk| disk.slot == slot)?;
+        let at = saved.spec.disks.iter().position(|disk| disk.slot == slot)?;
         let replaced = task.replaced.iter().find(|old| old.name == volume.name);
         let is_expected = [&replaced.or(saved.vm.volumes.get(at))?.pool, &asked.pool].contains(&&volume.pool);
         (!is_expected).then(|| format!("{} in {}", volume.name, volume.pool))
     });
     let moved: Vec<String> = moved.collect();
-    notes.extend(copy_notes::note(
-        Code::SettingChanged,
-        "volumes in another pool",
-        &moved,
-    ));
-    notes
+    copy_notes::note(Code::SettingChanged, "volumes in another pool", &moved)
+}
+
+/// Checks a request that restores only some volumes. `now` is the VM, if the restore is in place.
+fn check_chosen_volumes(
+    asked: &RestoreVmBackupRequest,
+    saved: &Saved,
+    now: Option<&Vm>,
+) -> Result<(), ApiError> {
+    fields::check_count("volumes", asked.volumes.len(), DISKS_MAX)?;
+    saved.check_has_volumes(&asked.volumes)?;
+    let message = if now.is_none() {
+        "volumes replaces disks of the backup's own VM, which must exist, and does not go with new_name; restore the whole VM, or use `ctl backup attach`"
+    } else if asked.networks.is_empty() {
+        return Ok(());
+    } else {
+        "volumes restores no NICs; omit networks"
+    };
+    Err(invalid("volumes", message.to_owned()))
+}
+
+fn not_replaceable(vm: &str, volume: &str) -> ApiError {
+    let message = format!(
+        "{vm} does not have the backup's volume {volume} as a writable disk in a pool; get a copy with `ctl backup attach --volume {volume}`"
+    );
+    ApiError::new(Code::VolumeNotFound, message).field("volumes")
+}
+
+/// Extends a quota's refusal, which advises deleting volumes, with a warning about those that the deleted VM has left.
+fn with_kept_volumes(state: &State, saved: &Saved, fault: ApiError) -> ApiError {
+    let is_deleted = state.vm_with_uuid(&saved.backup.uuid).is_none();
+    if fault.code != Code::QuotaExceeded || !is_deleted || state.feature_level < BACKUP_HEALTH {
+        return fault;
+    }
+    let kept = saved.vm.volumes.iter().filter(|then| {
+        state
+            .volume(&then.name)
+            .is_some_and(|now| now.created_ms == then.created_ms)
+            && state.vms_with_volume(&then.name).next().is_none()
+    });
+    let kept: Vec<String> = kept.map(|then| then.name.clone()).collect();
+    if kept.is_empty() {
+        return fault;
+    }
+    let message = text![
+        &fault,
+        ". Prefer a higher limit to deleting these volumes, which have the deleted VM's newest data: ",
+        listed(&kept)
+    ];
+    ApiError::typed(fault.code, message).field(fault.field)
 }
 
 impl Tx<'_> {
@@ -179,13 +253,18 @@ impl Tx<'_> {
         let asked = restore.asked.clone().unwrap_or_default();
         fields::name("vm", &asked.vm)?;
         let saved = Saved::of(self.state.feature_level, restore.source.as_ref())?;
-        let commit = |tx: &mut Self, task: &BackupTask| tx.install_vm(&asked, &saved, task);
+        let commit = |tx: &mut Self, task: &BackupTask| match asked.volumes.is_empty() {
+            true => tx.install_vm(&asked, &saved, task),
+            false => tx.install_chosen_volumes(&asked, &saved, task),
+        };
         if restore.task != 0 {
             return self.commit_reading(restore.task, commit);
         }
         let task = self.restoring_task(&asked, &saved)?;
         let (name, is_in_place) = (task.restored_vm.clone(), !task.target.is_empty());
-        let response = self.request_reading(task, commit)?;
+        let response = self
+            .request_reading(task, commit)
+            .map_err(|fault| with_kept_volumes(self.state, &saved, fault))?;
         if is_in_place {
             // Prevents the restart of a failed VM during the restore. The stop fails only for an unknown VM.
             let _ = self.stop_vm(&StopVm { name });
@@ -205,15 +284,24 @@ impl Tx<'_> {
             None => &asked.vm,
         };
         fields::name("new_name", name)?;
+        let is_partial = !asked.volumes.is_empty();
+        if is_partial {
+            check_chosen_volumes(asked, saved, now)?;
+        }
         if let Some(vm) = now {
             check_replaceable(vm)?;
         }
         check_name_not_restored(state, "vm", name)?;
         let (mut slots, mut volumes, mut replaced) = (Vec::new(), Vec::<Volume>::new(), Vec::<Volume>::new());
         for (disk, then) in saved.spec.disks.iter().zip(&saved.vm.volumes) {
-            if asked.pool.is_empty()
-                && now.is_some_and(|vm| unchanged_volume(state, vm, disk, then).is_some())
-            {
+            let is_skipped = match is_partial {
+                true => !asked.volumes.contains(&disk.volume),
+                false => {
+                    asked.pool.is_empty()
+                        && now.is_some_and(|vm| unchanged_volume(state, vm, disk, then).is_some())
+                }
+            };
+            if is_skipped {
                 continue;
             }
             let own = now.and_then(|vm| counterpart(state, vm, disk, then));
@@ -228,6 +316,7 @@ impl Tx<'_> {
                         ..own.clone()
                     }
                 }
+                None if is_partial => return Err(not_replaceable(name, &disk.volume)),
                 None if disk.uefi_variables => {
                     let wanted = new_variables_name(state, "backup", name, &[])?;
                     Volume {
@@ -246,20 +335,11 @@ impl Tx<'_> {
         let avoids_cordons = now.is_none() && state.feature_level >= COPY_RULES;
         choose_pools(state, &asked.pool, None, avoids_cordons, &mut volumes)?;
         // Only operators of the whole cluster create images.
-        let images = [
-            (KERNEL_BACKUP_SLOT, &saved.spec.kernel),
-            (INITRD_BACKUP_SLOT, &saved.spec.initrd),
-        ];
-        let images = images.into_iter().filter(|(slot, image)| {
-            let is_saved = saved.backup.disks.iter().any(|disk| disk.slot == *slot);
-            is_saved && !image.is_empty() && !self.is_called_by_team()
-        });
-        let images = images.map(|(slot, image)| ReadBackupDisk {
-            slot,
-            volume: None,
-            image: image.clone(),
-        });
-        let task = self.reading_task(saved, &slots, volumes, images.collect())?;
+        let images = match is_partial || self.is_called_by_team() {
+            true => Vec::new(),
+            false => images_to_read(state, saved),
+        };
+        let task = self.reading_task(saved, &slots, volumes, images, asked.allow_damage)?;
         Ok(BackupTask {
             target: now.map(|_| saved.backup.uuid.clone()).unwrap_or_default(),
             restored_vm: name.clone(),
@@ -278,6 +358,7 @@ impl Tx<'_> {
             None => self.spec_of_new_vm(asked, saved, name)?,
         };
         follow_renamed_limits(self.state, saved, &mut spec);
+        let of_images = name_images(self.state, saved, task, &mut spec)?;
         if self.is_called_by_team() {
             check_images_exist(self.state, &spec)?;
         }
@@ -286,12 +367,13 @@ impl Tx<'_> {
         self.keep_volumes(name, |_| true);
         let names = self.install_volumes(task, &spec.labels)?;
         self.name_disks(now.as_ref(), saved, &names, &mut spec)?;
-        let mut notes = Vec::new();
+        let mut notes = keep_excluded(self.state, &saved.vm.excluded, now.as_ref(), &mut spec)?;
+        notes.extend(of_images);
         if self.state.feature_level >= COPY_RULES {
             if now.is_none() && keeps_identity(asked) && can_pin(self.state, &spec, &saved.pin) {
                 spec.host.clone_from(&saved.pin);
             }
-            notes = restore_notes(self.state, asked, saved, task, &spec);
+            notes.extend(restore_notes(self.state, asked, saved, task, &spec));
         }
         match &now {
             Some(old) => {
@@ -305,9 +387,9 @@ impl Tx<'_> {
             None => self.insert_vm(spec, self.new_uuid(name), false),
         }
         if keeps_identity(asked) {
-            let generation = uuid::for_new_vm(self.state, &format!("generation/{}", task.uuid), self.now_ms);
+            self.renew_generation(task);
             let vm = self.vm_mut(name);
-            (vm.generation, vm.instance_ms) = (generation, saved.vm.instance_ms);
+            vm.instance_ms = saved.vm.instance_ms;
             vm.instance_name.clone_from(&saved.vm.instance_name);
             self.note_moved_nics(name, now.as_ref().map_or(&saved.spec, spec_of));
         }
@@ -317,7 +399,40 @@ impl Tx<'_> {
             saved.backup.id, task.store
         );
         self.vm_event("vm.restored", name, message);
+        notes.extend(self.report_zeroed(name, task, &names));
         Ok(CommandResponse { notes, ..applied() })
+    }
+
+    /// Replaces the contents of the requested volumes, and leaves the VM's specification as it is.
+    fn install_chosen_volumes(
+        &mut self,
+        asked: &RestoreVmBackupRequest,
+        saved: &Saved,
+        task: &BackupTask,
+    ) -> Applied {
+        let name = task.restored_vm.as_str();
+        let vm = self.known_vm("vm", name)?;
+        check_replaceable(vm)?;
+        let labels = spec_of(vm).labels.clone();
+        let names = self.install_volumes(task, &labels)?;
+        self.renew_generation(task);
+        let volumes: Vec<String> = names.values().cloned().collect();
+        let message = format!(
+            "{name} has these volumes of backup {} in store {}: {}",
+            saved.backup.id,
+            task.store,
+            listed(&volumes)
+        );
+        self.vm_event("vm.restored", name, message);
+        let mut notes = self.report_zeroed(name, task, &names);
+        notes.extend(pool_note(asked, saved, task));
+        Ok(CommandResponse { notes, ..applied() })
+    }
+
+    /// Changes the restored VM's generation ID, which tells its guest that it has gone back in time.
+    fn renew_generation(&mut self, task: &BackupTask) {
+        let generation = uuid::for_new_vm(self.state, &format!("generation/{}", task.uuid), self.now_ms);
+        self.vm_mut(&task.restored_vm).generation = generation;
     }
 
     fn spec_in_place(&self, vm: &Vm, saved: &Saved) -> Result<VmSpec, ApiError> {
@@ -472,10 +587,17 @@ impl Tx<'_> {
         let snapshots: Vec<u64> = own.filter_map(|snapshot| snapshot_number(&snapshot.id)).collect();
         self.rename_references(&task.uuid, &name, snapshots);
         self.change_records_of(&task.uuid, |record| {
-            (record.deleted_event, record.vm, record.labels) = Default::default();
+            (record.deleted_event, record.deleted_ms, record.vm, record.labels) = Default::default();
         });
+        let knows_health = self.state.feature_level >= BACKUP_HEALTH;
         let record = self.record_mut(task);
-        record.last_good.get_or_insert_with(|| saved.backup.clone());
+        if record.last_good.is_none() {
+            if knows_health {
+                (record.adopted, record.checked_ms) = (true, 0);
+            }
+            let is_good = task.zeroed_bytes == 0 && !is_lost(record, &saved.backup.id);
+            record.last_good = is_good.then(|| saved.backup.clone());
+        }
     }
 }
 

@@ -1,5 +1,6 @@
 //! Adds, changes and removes backup stores and backup policies.
 
+use drover_proto::v1::backup_job::Work;
 use drover_proto::v1::{
     AddBackupStoreRequest, AdvanceBackupPolicy, BackupPolicy, BackupStore, CommandResponse,
     DeleteBackupPolicyRequest, NoteClusterBackup, RemoveBackupStoreRequest, SetBackupPolicyRequest,
@@ -10,9 +11,10 @@ use drover_proto::{ApiError, Code, text};
 use crate::apply::{Applied, Tx, applied};
 use crate::backups::settings::{check_enabled, checked_policy, checked_store};
 use crate::fields::{self, invalid, quoted};
+use crate::levels::BACKUP_HEALTH;
 use crate::limits::BACKUP_POLICIES_MAX;
 use crate::reasons::with_code;
-use crate::state::backups::{policy_of, store_of};
+use crate::state::backups::{policy_of, store_of, work_of};
 
 fn store_response(store: BackupStore) -> CommandResponse {
     CommandResponse {
@@ -59,12 +61,42 @@ impl Tx<'_> {
             }
         }
         let store = store_of(&stored).clone();
+        if self.state.feature_level >= BACKUP_HEALTH {
+            self.prepare_store_change(&store);
+        }
         self.state.backups.stores.insert(name.clone(), stored);
         match request.replace {
             true => self.store_event("backup.store_changed", &name, "changed"),
             false => self.store_event("backup.store_added", &name, "added"),
         }
         Ok(store_response(store))
+    }
+
+    /// Drops what was known only under the store's previous settings, and has its tasks checked again.
+    fn prepare_store_change(&mut self, store: &BackupStore) {
+        let Some(before) = self.state.backups.store(&store.name) else {
+            return;
+        };
+        let needs_check = before.url != store.url || before.object_lock_days != store.object_lock_days;
+        self.set_store_failure(&store.name, None);
+        let tasks = self.state.backups.tasks.clone();
+        for task in tasks.values().filter(|task| task.store == store.name) {
+            self.state.backups.tasks.touch(task.number);
+            if needs_check && matches!(work_of(task), Work::Maintain(_)) {
+                self.postpone_attempt(task.clone());
+            }
+        }
+        if needs_check {
+            self.change_records(
+                |record| record.store == store.name,
+                |record| {
+                    record.checked_ms = 0;
+                    if let Some(health) = &mut record.health {
+                        health.locks_renewed_ms = 0;
+                    }
+                },
+            );
+        }
     }
 
     pub(in crate::apply) fn remove_backup_store(&mut self, request: &RemoveBackupStoreRequest) -> Applied {
@@ -139,6 +171,17 @@ impl Tx<'_> {
         if before.store != policy.store {
             (stored.previous_run, stored.previous_run_ms) = (0, 0);
         }
+        if self.state.feature_level >= BACKUP_HEALTH && request.replace && before.keep != policy.keep {
+            self.change_records(
+                |record| {
+                    record.store == policy.store
+                        && record.deleted_event == 0
+                        && record.last_good.is_some()
+                        && record.runs.iter().any(|served| served.policy == name)
+                },
+                |record| record.needs_pruning = true,
+            );
+        }
         stored.policy = Some(policy.clone());
         self.state.backups.policies.insert(name.clone(), stored);
         match request.replace {
@@ -151,6 +194,11 @@ impl Tx<'_> {
     pub(in crate::apply) fn delete_backup_policy(&mut self, request: &DeleteBackupPolicyRequest) -> Applied {
         let stored = self.known_policy("name", &request.name)?;
         self.state.backups.policies.remove(&request.name);
+        // A later policy of this name must not inherit the results.
+        self.change_records(
+            |record| record.outcomes.iter().any(|of| of.policy == request.name),
+            |record| record.outcomes.retain(|of| of.policy != request.name),
+        );
         self.policy_event("backup.policy_deleted", &request.name, "deleted");
         Ok(policy_response(policy_of(&stored).clone()))
     }
@@ -174,7 +222,10 @@ impl Tx<'_> {
     }
 
     pub(in crate::apply) fn note_cluster_backup(&mut self, note: &NoteClusterBackup) -> Applied {
-        let failure = note.failure.as_ref().map(|why| self.proposed(why));
+        let failure = note
+            .failure
+            .as_ref()
+            .map(|why| self.proposed(&self.worker_failure(why)));
         let Some(stored) = self.state.backups.stores.get_mut(&note.store) else {
             return Ok(CommandResponse::default());
         };

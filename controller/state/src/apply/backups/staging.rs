@@ -11,7 +11,8 @@ use std::collections::BTreeMap;
 
 use drover_proto::v1::backup_job::Work;
 use drover_proto::v1::{
-    AttachDisk, AttachVmBackup, BackupTask, CommandResponse, ReadBackup, ReadBackupDisk, VmDisk, Volume,
+    AttachDisk, AttachVmBackup, BackupTask, CommandResponse, ReadBackup, ReadBackupDisk, Reason, VmDisk,
+    Volume,
 };
 use drover_proto::{ApiError, Code};
 
@@ -19,7 +20,7 @@ use crate::apply::{Applied, Tx};
 use crate::backups::pools::choose_pools;
 use crate::backups::saved::Saved;
 use crate::backups::tasks::{check_possible, new_task};
-use crate::fields::{self, invalid, listed, quoted};
+use crate::fields::{self, invalid};
 use crate::hosts::has_pool;
 use crate::limits::VOLUMES_MAX;
 use crate::state::backups::{TaskBy, staged, store_of};
@@ -54,6 +55,7 @@ impl Tx<'_> {
         slots: &[u32],
         volumes: Vec<Volume>,
         images: Vec<ReadBackupDisk>,
+        allow_damage: bool,
     ) -> Result<BackupTask, ApiError> {
         let backup = &saved.backup;
         let store = store_of(self.state.backup_store("store", &backup.store)?);
@@ -66,6 +68,7 @@ impl Tx<'_> {
             backup: backup.id.clone(),
             generation: backup.generation,
             disks: disks.chain(images).collect(),
+            allow_damage,
         };
         Ok(new_task(self.state, &store.name, &backup.uuid, Work::Read(read)))
     }
@@ -142,6 +145,32 @@ impl Tx<'_> {
         Ok(names)
     }
 
+    /// Emits an event for each of the volumes `names` that had unreadable parts, and returns the same texts as notes.
+    pub(super) fn report_zeroed(
+        &mut self,
+        vm: &str,
+        task: &BackupTask,
+        names: &BTreeMap<u32, String>,
+    ) -> Vec<Reason> {
+        let mut notes = Vec::new();
+        for (slot, name) in names {
+            let own = task.zeroed.iter().filter(|range| range.slot == *slot);
+            let ranges: Vec<String> = own
+                .map(|range| format!("{}+{}", range.offset, range.length))
+                .collect();
+            if ranges.is_empty() {
+                continue;
+            }
+            let message = format!(
+                "volume {name} has zeros in place of unreadable data, within these ranges (offset+length in bytes): {}",
+                ranges.join(", ")
+            );
+            notes.push(ApiError::new(Code::RangeZeroed, message.as_str()).to_reason());
+            self.vm_event("backup.restored_with_damage", vm, message);
+        }
+        notes
+    }
+
     fn replace_content(&mut self, old: Volume, filled: &Volume) -> String {
         self.remove_content(&old, old.content_id);
         let name = old.name.clone();
@@ -188,20 +217,7 @@ impl Tx<'_> {
         fields::name("vm", &asked.vm)?;
         let saved = Saved::of(self.state.feature_level, attach.source.as_ref())?;
         let to = self.known_vm("to", &asked.to)?;
-        let names: Vec<String> = saved
-            .vm
-            .volumes
-            .iter()
-            .map(|volume| volume.name.clone())
-            .collect();
-        if let Some(unknown) = asked.volumes.iter().find(|name| !names.contains(name)) {
-            let message = format!(
-                "the backup has no volume {}, only: {}",
-                quoted(unknown),
-                listed(&names)
-            );
-            return Err(ApiError::new(Code::VolumeNotFound, message).field("volumes"));
-        }
+        saved.check_has_volumes(&asked.volumes)?;
         let pool = boot_volume(self.state, spec_of(to)).map(|volume| volume.pool.clone());
         let (mut slots, mut volumes) = (Vec::new(), Vec::new());
         for (disk, then) in saved.spec.disks.iter().zip(&saved.vm.volumes) {
@@ -220,7 +236,7 @@ impl Tx<'_> {
         choose_pools(self.state, &asked.pool, host, false, &mut volumes)?;
         let task = BackupTask {
             target: uuid_of(to).to_owned(),
-            ..self.reading_task(&saved, &slots, volumes, Vec::new())?
+            ..self.reading_task(&saved, &slots, volumes, Vec::new(), asked.allow_damage)?
         };
         self.request_reading(task, commit)
     }
@@ -230,7 +246,9 @@ impl Tx<'_> {
     fn attach_filled(&mut self, to: &str, task: &BackupTask) -> Applied {
         let labels = spec_of(self.known_vm("to", to)?).labels.clone();
         let mut answers = Vec::new();
-        for volume in self.install_volumes(task, &labels)?.into_values() {
+        let names = self.install_volumes(task, &labels)?;
+        let notes = self.report_zeroed(to, task, &names);
+        for volume in names.into_values() {
             answers.push(CommandResponse {
                 volume: self.state.volume(&volume).cloned(),
                 ..CommandResponse::default()
@@ -252,6 +270,7 @@ impl Tx<'_> {
         }
         Ok(CommandResponse {
             answers,
+            notes,
             ..self.vm_response(to, true)
         })
     }

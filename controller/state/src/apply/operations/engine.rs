@@ -238,6 +238,10 @@ impl Tx<'_> {
         };
         action.bind(self.state, &response, operation, at);
         operation.notes.extend(response.notes);
+        // Lost data comes first.
+        operation
+            .notes
+            .sort_by_key(|note| note.code != Code::RangeZeroed.as_str());
         Ok(())
     }
 

@@ -10,9 +10,10 @@ use super::action::{
     Action, Claim, Layer, OwnVms, ProgressSource, Status, Work, add_subject, add_vm, bind_vm, cancelled,
     vm_of,
 };
+use crate::backups::problems::store_failure;
 use crate::backups::tasks::{host_for, is_passing};
 use crate::operations::conflicts::{Intent, is_free};
-use crate::state::backups::{MAINTAIN_STEP, TAKE_STEP, awaits_commit, job_id, staged};
+use crate::state::backups::{MAINTAIN_STEP, TAKE_STEP, awaits_commit, is_read, job_id, staged};
 use crate::state::{State, host_of, occupies, spec_of};
 
 /// A step that runs a backup task.
@@ -88,7 +89,13 @@ impl Action for Task {
             return Work::default();
         };
         if !task.host.is_empty() {
-            return Work::on(&task.host, ProgressSource::BackupJob(job_id(task).to_owned()));
+            // A restore's worker waits for a store that is away, without ending its attempt.
+            let store = state.backups.store(&task.store).filter(|_| is_read(task));
+            let outage = store.and_then(|store| store.failure.as_ref());
+            return Work {
+                waits_for: outage.map(|why| store_failure(&task.store, why)),
+                ..Work::on(&task.host, ProgressSource::BackupJob(job_id(task).to_owned()))
+            };
         }
         let obstacle = host_for(state, task).err();
         Work {

@@ -1,4 +1,4 @@
-// Restoring, attaching and deleting one backup. Requests name the VM by its UUID, because names change.
+// Restoring, attaching, protecting and deleting one backup. Requests name the VM by its UUID, because names change.
 
 import { change } from "../../api/client";
 import { touch } from "../../api/live";
@@ -6,6 +6,8 @@ import { forbidden, forbiddenForAllVms } from "../../api/session";
 import type { Operation, VmBackup } from "../../api/types";
 import { parseNetworks } from "../../lib/backups";
 import { instant } from "../../lib/format";
+import { useAction } from "../../parts/action";
+import { Button } from "../../parts/button";
 import { Confirm } from "../../parts/confirm";
 import { FormDialog } from "../../parts/dialog";
 import { DialogButton } from "../../parts/dialog-button";
@@ -14,6 +16,10 @@ import { useForm } from "../../parts/form";
 import { Notice } from "../../parts/notice";
 import { PoolField } from "../../parts/pool-field";
 import { say } from "../../parts/toasts";
+
+/** The slot of the kernel. Only lower slots hold volumes. */
+const KERNEL_SLOT = 100;
+const ALLOW_DAMAGE = "Write zeros for unreadable parts. The operation lists them";
 
 interface Props {
   backup: VmBackup;
@@ -66,10 +72,52 @@ export function BackupActions({ backup }: { backup: VmBackup }) {
       >
         Attach
       </DialogButton>
-      <DialogButton little look="quiet" label={`Delete ${name}`} why={forbidden("admin")} dialog={confirm}>
+      <ProtectionButton backup={backup} />
+      <DialogButton
+        little
+        look="quiet"
+        label={`Delete ${name}`}
+        why={forbidden("admin") ?? (backup.protected ? "The backup is protected" : null)}
+        dialog={confirm}
+      >
         Delete
       </DialogButton>
     </>
+  );
+}
+
+function ProtectionButton({ backup }: { backup: VmBackup }) {
+  const name = nameOf(backup);
+  const protecting = useAction();
+  const shared = { little: true, look: "quiet", why: forbidden("admin") } as const;
+  const request = { path: pathOf(backup), body: { store: backup.store } };
+  const report = (operation: Operation) => {
+    announce(operation);
+    touch("backups/");
+  };
+  const protect = () => change("POST", "/vms/{vm}/backups/{backup}/protect", request).then(report);
+  const confirm = (close: () => void) => (
+    <Confirm
+      title={`End the protection of ${name}?`}
+      submit="Unprotect"
+      loses="The next pruning deletes the backup if it has expired."
+      onSubmit={() => change("POST", "/vms/{vm}/backups/{backup}/unprotect", request).then(report)}
+      onClose={close}
+    />
+  );
+  return backup.protected ? (
+    <DialogButton {...shared} label={`Unprotect ${name}`} dialog={confirm}>
+      Unprotect
+    </DialogButton>
+  ) : (
+    <Button
+      {...shared}
+      label={`Protect ${name}`}
+      busy={protecting.busy}
+      onClick={() => protecting.run(protect)}
+    >
+      Protect
+    </Button>
   );
 }
 
@@ -80,15 +128,20 @@ function RestoreDialog({ backup, onClose }: Props) {
     keepIdentity: false,
     pool: "",
     networks: "",
+    volume: "",
+    allowDamage: false,
   });
   const isNew = values.target === "new";
+  const isOneDisk = !isNew && values.volume !== "";
+  const volumes = backup.disks.filter(({ slot }) => slot < KERNEL_SLOT);
   const networks = parseNetworks(values.networks);
   const submit = async () => {
     const body = {
       store: backup.store,
-      networks: networks ?? {},
+      ...(isOneDisk ? { volumes: [values.volume] } : { networks: networks ?? {} }),
+      ...(values.allowDamage && { allow_damage: true }),
       ...(isNew && { name: values.name, keep_identity: values.keepIdentity }),
-      ...(values.pool !== "" && { pool: values.pool }),
+      ...(!isOneDisk && values.pool !== "" && { pool: values.pool }),
     };
     announce(await change("POST", "/vms/{vm}/backups/{backup}/restore", { path: pathOf(backup), body }));
   };
@@ -116,26 +169,48 @@ function RestoreDialog({ backup, onClose }: Props) {
           </Check>
         </>
       ) : (
-        <Notice tone="warn">
-          All changes to the VM's disks since {instant(backup.time_ms)} are lost. The VM must be stopped. If
-          the cluster does not have it, it is created.
-        </Notice>
+        <>
+          <Choice
+            label="What to restore"
+            {...field("volume")}
+            options={[
+              ["", "the whole VM"],
+              ...volumes.map(({ name }) => [name, `only the disk ${name}`] as const),
+            ]}
+          />
+          <Notice tone="warn">
+            All changes to {isOneDisk ? values.volume : "the VM's disks"} since {instant(backup.time_ms)} are
+            lost. The VM must be stopped.{!isOneDisk && " If the cluster does not have it, it is created."}
+          </Notice>
+        </>
       )}
-      <PoolField {...field("pool")} />
-      <TextField
-        label="Other networks"
-        hint="Such as lan=test, or lan= to omit its NICs. Leave empty to use the backup's networks"
-        problem={networks ? "" : "Enter OLD=NEW, separated by commas."}
-        {...field("networks")}
-      />
+      {!isOneDisk && (
+        <>
+          <PoolField {...field("pool")} />
+          <TextField
+            label="Other networks"
+            hint="Such as lan=test, or lan= to omit its NICs. Leave empty to use the backup's networks"
+            problem={networks ? "" : "Enter OLD=NEW, separated by commas."}
+            {...field("networks")}
+          />
+        </>
+      )}
+      <Check checked={values.allowDamage} onValue={(allowDamage) => update({ allowDamage })}>
+        {ALLOW_DAMAGE}
+      </Check>
     </FormDialog>
   );
 }
 
 function AttachDialog({ backup, onClose }: Props) {
-  const { values, field } = useForm({ to: "", pool: "" });
+  const { values, field, update } = useForm({ to: "", pool: "", allowDamage: false });
   const submit = async () => {
-    const body = { store: backup.store, to: values.to, ...(values.pool !== "" && { pool: values.pool }) };
+    const body = {
+      store: backup.store,
+      to: values.to,
+      ...(values.allowDamage && { allow_damage: true }),
+      ...(values.pool !== "" && { pool: values.pool }),
+    };
     announce(await change("POST", "/vms/{vm}/backups/{backup}/attach", { path: pathOf(backup), body }));
   };
   return (
@@ -143,6 +218,9 @@ function AttachDialog({ backup, onClose }: Props) {
       <p>The disks are copied into new volumes. Detach and delete these when you have your files.</p>
       <NameField label="VM that gets the disks" {...field("to")} />
       <PoolField {...field("pool")} />
+      <Check checked={values.allowDamage} onValue={(allowDamage) => update({ allowDamage })}>
+        {ALLOW_DAMAGE}
+      </Check>
     </FormDialog>
   );
 }

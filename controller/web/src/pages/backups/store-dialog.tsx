@@ -14,6 +14,7 @@ import { Check, Choice, FileField, NameField, TextArea, TextField } from "../../
 import { Folded } from "../../parts/folded";
 import { useForm } from "../../parts/form";
 import { Notice } from "../../parts/notice";
+import { sayError } from "../../parts/toasts";
 
 async function keyIn(file: File | null): Promise<string> {
   const key = parseRecoveryKey((await file?.slice(0, 1024).text()) ?? "");
@@ -23,7 +24,13 @@ async function keyIn(file: File | null): Promise<string> {
 
 /** `store` is null for a new store. */
 export function StoreDialog({ store, onClose }: { store: BackupStore | null; onClose: () => void }) {
+  const before = {
+    readOnly: store?.read_only ?? false,
+    expiryDays: String(store?.expire_deleted_days ?? 0),
+    totalBandwidth: String(store?.total_bandwidth_kib_s ?? 0),
+  };
   const { values, field, update } = useForm({
+    ...before,
     name: store?.name ?? "",
     url: store?.url ?? "",
     user: "",
@@ -42,7 +49,7 @@ export function StoreDialog({ store, onClose }: { store: BackupStore | null; onC
   const [keyFile, setKeyFile] = useState<File | null>(null);
   const usesNewKey = !store && values.keySource === "new";
   const hasServer = /^(s3|rest):/.test(values.url.trim());
-  const { user, secret, region } = values;
+  const { user, secret, region, readOnly, expiryDays, totalBandwidth } = values;
   const hasCredentials = hasServer && user + secret + region !== "";
   const saveKey = () => {
     download(`${values.name || "drover"}-recovery.key`, new Blob([`${newKey}\n`]));
@@ -58,11 +65,19 @@ export function StoreDialog({ store, onClose }: { store: BackupStore | null; onC
       concurrency: Number(values.concurrency),
       bandwidth_mib_s: Number(values.bandwidth),
       cluster_backup_minutes: Number(values.clusterMinutes),
-      ...(hasCredentials && { credentials: { user, secret, region } }),
+      ...(hasCredentials && { credentials: { user, secret, region: region.trim() } }),
       ...(!store && { recovery_key: usesNewKey ? newKey : await keyIn(keyFile) }),
+      ...(!store && !usesNewKey && { must_exist: true }),
+      // Send these only if they have changed, because a cluster below feature level 4 refuses them.
+      ...(readOnly !== before.readOnly && { read_only: readOnly }),
+      ...(expiryDays !== before.expiryDays && { expire_deleted_days: Number(expiryDays) }),
+      ...(totalBandwidth !== before.totalBandwidth && { total_bandwidth_kib_s: Number(totalBandwidth) }),
     };
-    if (store) await change("PATCH", "/backup-stores/{store}", { path, body });
-    else await change("POST", "/backup-stores/{store}", { path, body });
+    const { warnings } = store
+      ? await change("PATCH", "/backup-stores/{store}", { path, body })
+      : await change("POST", "/backup-stores/{store}", { path, body });
+    for (const { message, code } of warnings)
+      sayError(new ApiError(`Saved with a warning: ${message}`, code));
     touch("backup-store/", "backups/");
   };
   const count = { type: "number", min: 0, required: true } as const;
@@ -120,6 +135,15 @@ export function StoreDialog({ store, onClose }: { store: BackupStore | null; onC
         <Check checked={values.appendOnly} onValue={(appendOnly) => update({ appendOnly })}>
           The server is append-only, and its owner prunes
         </Check>
+        <Check checked={readOnly} onValue={(checked) => update({ readOnly: checked })}>
+          Read-only: the cluster only lists, verifies and restores
+        </Check>
+        <TextField
+          label="Days to keep the backups of deleted VMs"
+          hint="0 to keep them for ever"
+          {...count}
+          {...field("expiryDays")}
+        />
         <TextField label="S3 Object Lock, days" hint="0 for no lock" {...count} {...field("lockDays")} />
         <TextField label="Jobs at a time" {...count} min={1} max={256} {...field("concurrency")} />
         <TextField
@@ -127,6 +151,12 @@ export function StoreDialog({ store, onClose }: { store: BackupStore | null; onC
           hint="0 for no limit"
           {...count}
           {...field("bandwidth")}
+        />
+        <TextField
+          label="Bandwidth of all jobs together, KiB/s"
+          hint="0 for no limit. Restores are exempt"
+          {...count}
+          {...field("totalBandwidth")}
         />
         <TextField
           label="Minutes between backups of the cluster's state"

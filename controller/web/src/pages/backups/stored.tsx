@@ -7,11 +7,14 @@ import { backupStatusOf, storedBackups } from "../../api/sources";
 import type { VmBackup, VmBackupList } from "../../api/types";
 import { bytes } from "../../lib/format";
 import { at } from "../../lib/path";
+import { Button } from "../../parts/button";
 import { Loaded } from "../../parts/loaded";
 import { Because, Notice } from "../../parts/notice";
 import { Panel } from "../../parts/panel";
+import { Status } from "../../parts/status";
 import { Ago } from "../../parts/time";
 import { BackupActions } from "./actions";
+import { BackupHealth } from "./health";
 
 export function NewestBackupsPanel() {
   const live = useLive(storedBackups(null));
@@ -32,10 +35,17 @@ export function StoredBackups({ vm }: { vm: string }) {
     if (seen.current !== null && seen.current !== version) touch("backups/");
     seen.current = version;
   }, [version]);
-  return <Loaded live={live}>{(found) => <BackupTable found={found} />}</Loaded>;
+  return (
+    <>
+      {statuses?.map((status) => (
+        <BackupHealth key={`${status.store} ${status.uuid}`} status={status} />
+      ))}
+      <Loaded live={live}>{(found) => <BackupTable found={found} />}</Loaded>
+    </>
+  );
 }
 
-function BackupTable({ found: { backups, problems } }: { found: VmBackupList }) {
+function BackupTable({ found: { backups, problems, notes, incomplete } }: { found: VmBackupList }) {
   return (
     <>
       {problems.map((problem, index) => (
@@ -43,6 +53,23 @@ function BackupTable({ found: { backups, problems } }: { found: VmBackupList }) 
           <Because reason={problem} />
         </Notice>
       ))}
+      {notes.map((note, index) => (
+        <Notice key={index} tone="info">
+          <Because reason={note} />
+        </Notice>
+      ))}
+      {incomplete && (
+        <Notice
+          tone="info"
+          actions={
+            <Button little onClick={() => touch("backups/")}>
+              Continue
+            </Button>
+          }
+        >
+          The list is incomplete.
+        </Notice>
+      )}
       {backups.length === 0 ? (
         <p class="nothing">No backups found.</p>
       ) : (
@@ -79,7 +106,19 @@ function Line({ backup }: { backup: VmBackup }) {
         <div class="small muted">
           <Ago ms={backup.time_ms} />
           {backup.policy !== null && `, policy ${backup.policy}`}
+          {backup.protected && ", protected"}
+          {backup.excluded.length > 0 && `, without ${backup.excluded.join(", ")}`}
         </div>
+        {backup.damage && (
+          <div class="small">
+            <Status tone="bad">damaged:</Status> {backup.damage.message}
+          </div>
+        )}
+        {backup.warnings.map(({ message }) => (
+          <div key={message} class="small text-warn">
+            {message}
+          </div>
+        ))}
       </th>
       <td class="wide">{backup.store}</td>
       <td class="wide">{backup.consistency}</td>

@@ -5,6 +5,7 @@ import { touch, useLive } from "../../api/live";
 import { forbidden } from "../../api/session";
 import { backupStores } from "../../api/sources";
 import type { BackupStore } from "../../api/types";
+import { usageText } from "../../lib/backups";
 import { counted } from "../../lib/format";
 import { useAction } from "../../parts/action";
 import { Button } from "../../parts/button";
@@ -13,8 +14,10 @@ import { DialogButton } from "../../parts/dialog-button";
 import { Loaded } from "../../parts/loaded";
 import { Because } from "../../parts/notice";
 import { Panel } from "../../parts/panel";
+import { Status } from "../../parts/status";
 import { Ago } from "../../parts/time";
 import { say } from "../../parts/toasts";
+import { StoreCheckDialog } from "./store-check";
 import { StoreDialog } from "./store-dialog";
 
 export function StoresPanel() {
@@ -40,6 +43,7 @@ export function StoresPanel() {
               <thead>
                 <tr>
                   <th>Store</th>
+                  <th class="wide">Used</th>
                   <th>Cluster's state</th>
                   <th>
                     <span class="for-readers">Actions</span>
@@ -88,15 +92,31 @@ function Line({ store }: { store: BackupStore }) {
         {name}
         <div class="small muted">
           {store.url}
+          {store.read_only && ", read-only"}
           {store.append_only && ", append-only"}
           {object_lock_days !== null && `, locked for ${counted(object_lock_days, "day")}`}
         </div>
+        {store.failure && (
+          <div class="small">
+            <Status tone="bad">failed:</Status> <Because reason={store.failure} />
+          </div>
+        )}
       </th>
+      <td class="wide">{usageText(store.usage)}</td>
       <td class="wrap">
         <div>{cluster_backup_ms === null ? "not backed up" : <Ago ms={cluster_backup_ms} />}</div>
         {cluster_backup_failure && <Because reason={cluster_backup_failure} />}
       </td>
       <td class="number">
+        <DialogButton
+          little
+          look="quiet"
+          label={`Check ${name}`}
+          why={why}
+          dialog={(close) => <StoreCheckDialog store={name} onClose={close} />}
+        >
+          Check
+        </DialogButton>
         {object_lock_days !== null && (
           <Button
             little

@@ -24,8 +24,8 @@ export function ScanDialog({ pool, onClose }: Props) {
   return (
     <Dialog title={`Scan of pool ${pool}`} onClose={onClose}>
       <Loaded live={live}>
-        {({ entries }) =>
-          entries.length === 0 ? (
+        {({ entries, loose_files }) =>
+          entries.length + loose_files.length === 0 ? (
             <p class="nothing">The pool matches the volumes of the cluster.</p>
           ) : (
             <table>
@@ -33,11 +33,20 @@ export function ScanDialog({ pool, onClose }: Props) {
                 {entries.map((entry) => (
                   <Line key={entry.data} entry={entry} onAdopt={() => setChosen(entry)} />
                 ))}
+                {loose_files.map((file) => (
+                  <tr key={file}>
+                    <th class="wrap">{file}</th>
+                    <td colSpan={3}>loose file</td>
+                  </tr>
+                ))}
               </tbody>
             </table>
           )
         }
       </Loaded>
+      <footer>
+        <Button onClick={onClose}>Close</Button>
+      </footer>
     </Dialog>
   );
 }

@@ -5,12 +5,11 @@ import { useState } from "preact/hooks";
 import { change } from "../../api/client";
 import { useLive } from "../../api/live";
 import { forbidden } from "../../api/session";
-import { backupStatusOf, backupStores } from "../../api/sources";
-import type { BackupStatus, Operation, Vm } from "../../api/types";
+import { backupStores } from "../../api/sources";
+import type { Operation, Vm } from "../../api/types";
 import { FormDialog } from "../../parts/dialog";
 import { DialogButton } from "../../parts/dialog-button";
 import { Choice } from "../../parts/field";
-import { Because, Notice } from "../../parts/notice";
 import { Panel } from "../../parts/panel";
 import { announce } from "../backups/actions";
 import { StoredBackups } from "../backups/stored";
@@ -18,7 +17,6 @@ import { StoredBackups } from "../backups/stored";
 /** Renders nothing while the cluster has no backup store. */
 export function BackupsPanel({ vm }: { vm: Vm }) {
   const stores = (useLive(backupStores).value ?? []).map(({ name }) => name);
-  const statuses = useLive(stores.length > 0 ? backupStatusOf(vm.name) : null).value ?? [];
   if (stores.length === 0) return null;
   const path = { vm: vm.name };
   const why = forbidden("operator", vm.spec.labels);
@@ -60,29 +58,8 @@ export function BackupsPanel({ vm }: { vm: Vm }) {
   );
   return (
     <Panel title="Backups" flush actions={actions}>
-      {statuses.map((status) => (
-        <Failures key={status.store} status={status} />
-      ))}
       <StoredBackups vm={vm.name} />
     </Panel>
-  );
-}
-
-function Failures({ status: { store, overdue, failure, maintenance_failure } }: { status: BackupStatus }) {
-  return (
-    <>
-      {overdue && <Notice tone="warn">The backup to {store} is overdue.</Notice>}
-      {failure && (
-        <Notice tone="warn">
-          The last backup to {store} failed: <Because reason={failure} />
-        </Notice>
-      )}
-      {maintenance_failure && (
-        <Notice tone="warn">
-          The last verification or pruning in {store} failed: <Because reason={maintenance_failure} />
-        </Notice>
-      )}
-    </>
   );
 }
 

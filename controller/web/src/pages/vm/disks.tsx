@@ -13,6 +13,7 @@ import { Check } from "../../parts/field";
 import { Panel } from "../../parts/panel";
 import { say } from "../../parts/toasts";
 import { VolumeField } from "../../parts/volume-field";
+import { DiskBackupButton } from "./disk-backup";
 import { whyNoHotPlug } from "./hot-plug";
 
 export function DisksPanel({ vm }: { vm: Vm }) {
@@ -47,6 +48,7 @@ export function DisksPanel({ vm }: { vm: Vm }) {
               </th>
               <td class="muted">{disk.read_only ? "read-only" : ""}</td>
               <td class="number">
+                <DiskBackupButton volume={disk.volume} />
                 <Button
                   little
                   look="quiet"

@@ -1,9 +1,11 @@
 //! A store in an S3 bucket, addressed in path style. The signature is in the URL, so no message contains a URL.
 
 mod object_lock;
+mod undelete;
 mod xml;
 
 use std::ops::Range;
+use std::time::Duration;
 
 use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
@@ -15,9 +17,10 @@ use jiff::Timestamp;
 use md5::{Digest, Md5};
 use rusty_s3::{Bucket, Credentials, Map, UrlStyle};
 
+use super::backend::Backend;
 use super::http::{Call, Server, content_of};
-use super::layout::{self, ENTRIES_MAX, VMS};
-use super::{BucketLocation, FileKind, ListedFile, Store};
+use super::layout::{self, CHECKS, ENTRIES_MAX};
+use super::{BucketLocation, FileKind, ListedFile};
 use xml::Page;
 
 /// Lifetime of a request signature, in seconds. Long enough to tolerate a local clock that is behind.
@@ -62,8 +65,12 @@ fn upload(content: Vec<u8>) -> Call {
 }
 
 impl S3 {
-    pub(super) fn new(access: &StoreAccess, at: &BucketLocation) -> Result<Self, ApiError> {
-        let server = Server::new(access, is_temporary)?;
+    pub(super) fn new(
+        access: &StoreAccess,
+        at: &BucketLocation,
+        retry_time: Duration,
+    ) -> Result<Self, ApiError> {
+        let server = Server::new(access, retry_time, is_temporary)?;
         let bucket = Bucket::new(
             at.endpoint.clone(),
             UrlStyle::Path,
@@ -167,12 +174,15 @@ impl S3 {
 
     fn write(&self, key: &str, content: Vec<u8>, is_locked: bool) -> Result<(), ApiError> {
         let mut call = upload(content);
-        if let Some(until) = self.locked_until().filter(|_| is_locked) {
-            call = call
-                .header("x-amz-object-lock-mode", object_lock::MODE)
-                .header("x-amz-object-lock-retain-until-date", until.to_string());
+        if let Some(until) = self.locked_until(Timestamp::now()).filter(|_| is_locked) {
+            call = object_lock::with_lock(call, until);
         }
-        self.succeed(self.send(&call, key, &[])?, "write", key).map(drop)
+        let answer = self.send(&call, key, &[])?;
+        // `rclone serve s3` answers so with a full disk.
+        if answer.status() == StatusCode::INTERNAL_SERVER_ERROR {
+            return Err(self.suspect_full(self.refusal(&answer, "write", key)));
+        }
+        self.succeed(answer, "write", key).map(drop)
     }
 
     fn read(
@@ -181,7 +191,16 @@ impl S3 {
         query: &[(&str, &str)],
         range: &Range<u64>,
     ) -> Result<Option<Vec<u8>>, ApiError> {
-        match content_of(self.send(&Call::get_range(range), key, query)?, range) {
+        self.content(self.send(&Call::get_range(range), key, query)?, key, range)
+    }
+
+    fn content(
+        &self,
+        answer: Response<Bytes>,
+        key: &str,
+        range: &Range<u64>,
+    ) -> Result<Option<Vec<u8>>, ApiError> {
+        match content_of(answer, range) {
             Ok(content) => Ok(Some(content)),
             Err(answer) if is_missing(&answer) => Ok(None),
             Err(answer) => Err(self.refusal(&answer, "read", key)),
@@ -200,7 +219,12 @@ impl S3 {
             let mut query = vec![("prefix", prefix)];
             query.extend_from_slice(options);
             query.extend(position.iter().map(|(name, value)| (*name, value.as_str())));
-            let body = self.succeed(self.send(&Call::get(PAGE_BYTES_MAX), "", &query)?, "list", prefix)?;
+            let answer = self.send(&Call::get(PAGE_BYTES_MAX), "", &query)?;
+            // Gateways to file systems answer so if the prefix is no folder.
+            if position.is_empty() && is_missing(&answer) {
+                return Ok(());
+            }
+            let body = self.succeed(answer, "list", prefix)?;
             let page =
                 Page::parse(&body).ok_or_else(|| self.server.nonsense("a listing that is not S3's"))?;
             let next = page.next.clone();
@@ -241,13 +265,14 @@ impl S3 {
     }
 }
 
-impl Store for S3 {
+impl Backend for S3 {
     fn create(&self, _repository: &str) -> Result<(), ApiError> {
         Ok(())
     }
 
     fn put(&self, repository: &str, kind: FileKind, name: &str, content: Vec<u8>) -> Result<(), ApiError> {
-        self.write(&self.key(repository, kind, name), content, kind != FileKind::Lock)
+        let is_locked = kind != FileKind::Lock && !repository.starts_with(CHECKS);
+        self.write(&self.key(repository, kind, name), content, is_locked)
     }
 
     fn get(
@@ -257,7 +282,8 @@ impl Store for S3 {
         name: &str,
         range: Range<u64>,
     ) -> Result<Option<Vec<u8>>, ApiError> {
-        self.read(&self.key(repository, kind, name), &[], &range)
+        let key = self.key(repository, kind, name);
+        self.content(self.send(&Call::get_file(kind, &range), &key, &[])?, &key, &range)
     }
 
     fn list(&self, repository: &str, kind: FileKind) -> Result<Vec<ListedFile>, ApiError> {
@@ -286,12 +312,8 @@ impl Store for S3 {
         }
     }
 
-    fn register_vm(&self, _uuid: &str) -> Result<(), ApiError> {
-        Ok(())
-    }
-
-    fn list_vms(&self) -> Result<Vec<String>, ApiError> {
-        let prefix = format!("{}{VMS}/", self.prefix);
+    fn folders(&self, prefix: &str) -> Result<Option<Vec<String>>, ApiError> {
+        let prefix = format!("{}{prefix}", self.prefix);
         self.collect(&prefix, &[("delimiter", "/")], |page| {
             let names = page
                 .folders
@@ -302,5 +324,6 @@ impl Store for S3 {
                 .map(str::to_owned)
                 .collect()
         })
+        .map(Some)
     }
 }

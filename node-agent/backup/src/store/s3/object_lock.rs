@@ -1,97 +1,178 @@
-//! Object Lock: extends the locks, and recovers the protected versions.
+//! Object Lock: tests that the bucket has it, and extends the locks.
 //!
-//! A lock protects one version of an object. Anyone with the credentials can still hide that version behind a delete marker
-//! or a newer version. Some servers change a version's date when its lock is extended, so recovery goes by content.
+//! A server that ignores `?retention` takes an extension for an upload, and replaces the file with the request's body. So no
+//! lock of a backup is extended before the server has shown that it has Object Lock.
 
-use std::time::{Duration, Instant};
-
-use drover_proto::ApiError;
-use drover_proto::v1::{UndeleteBackupStoreResponse, UndeleteCursor};
-use hyper::Method;
+use drover_proto::{ApiError, Code};
+use hyper::{Method, StatusCode};
 use jiff::Timestamp;
 
-use super::xml::{self, Object};
+use super::xml;
 use super::{S3, is_missing, upload};
-use crate::store::http::Call;
-use crate::store::layout::{KEY_CHECK, VMS, is_component, is_hash, sha256_hex};
+use crate::format::id::random;
+use crate::store::backend::Backend;
+use crate::store::http::{Call, is_overloaded};
+use crate::store::interface::FileKind;
+use crate::store::layout::{CHECKS, KEY_CHECK, VMS, is_component, is_hash, sha256_hex, without_generation};
 use crate::tasks::{REQUESTS_MAX, map_in_parallel};
 
 /// The Object Lock retention mode. In compliance mode not even the bucket's owner can shorten a lock.
-pub(super) const MODE: &str = "COMPLIANCE";
+const MODE: &str = "COMPLIANCE";
 const DAY_SECONDS: i64 = 24 * 3600;
-/// Maximum size of a version to recover. Neither Drover nor its restic runs write larger files.
-const FILE_BYTES_MAX: u64 = 64 << 20;
-/// Number of oldest versions to try. An attacker cannot know a file's name before its first version exists.
-const CANDIDATES_MAX: usize = 3;
-/// Maximum number of delete markers to remove per file. With more, uploading the file again takes fewer requests.
-const MARKERS_MAX: usize = 8;
+/// Maximum interval between two renewals of all locks, in days.
+const STEP_DAYS_MAX: u32 = 10;
+/// Lifetime of a trial object's lock. It exceeds the 15 minutes by which S3 lets clocks differ.
+const TRIAL_SECONDS: i64 = 20 * 60;
 
-/// The progress of one call of `undelete`.
-struct Recovery<'a> {
-    start: Instant,
-    limit: Duration,
-    response: UndeleteBackupStoreResponse,
-    cursor: &'a mut UndeleteCursor,
-    /// Whether this call has processed a key. Each call must process at least one, so that repeated calls finish.
-    has_advanced: bool,
+pub(super) fn with_lock(call: Call, until: Timestamp) -> Call {
+    call.header("x-amz-object-lock-mode", MODE)
+        .header("x-amz-object-lock-retain-until-date", until.to_string())
 }
 
-impl Recovery<'_> {
-    fn is_late(&self) -> bool {
-        self.start.elapsed() >= self.limit
-    }
+fn at_second(second: i64) -> Timestamp {
+    Timestamp::from_second(second).unwrap_or(Timestamp::MAX)
+}
 
-    /// Records the outcome for one key. A failure does not stop the recovery of later files.
-    fn pass(&mut self, key: &str, outcome: Result<bool, ApiError>) {
-        match outcome {
-            Ok(has_changed) => self.response.files += u64::from(has_changed),
-            Err(failure) => {
-                self.cursor.failure.get_or_insert_with(|| failure.into());
-            }
-        }
-        key.clone_into(&mut self.cursor.after);
-        self.has_advanced = true;
-    }
+/// The end of a lock that is set at `now`. It advances in steps of whole days, because each step costs a request per file.
+fn lock_end(now: Timestamp, days: u32) -> Timestamp {
+    let step = i64::from((days / 3).clamp(1, STEP_DAYS_MAX));
+    let day = now.as_second() / DAY_SECONDS + i64::from(days);
+    at_second((day / step + 1) * step * DAY_SECONDS)
+}
+
+/// The time before which all files already have the lock that is due at `now`. `None`: all need a renewal.
+fn covered_before(renewed_ms: u64, now: Timestamp, days: u32) -> Option<Timestamp> {
+    let renewed = Timestamp::from_millisecond(renewed_ms.try_into().ok()?).ok()?;
+    // The margin covers the server's clock, and uploads that were under way.
+    (renewed <= now && lock_end(renewed, days) == lock_end(now, days))
+        .then(|| at_second(renewed.as_second() - DAY_SECONDS))
+}
+
+/// Whether `path` lies in one of the repositories that are locked, in either layout.
+fn is_in_locked_repository(path: &str) -> bool {
+    let mut parts = path.split('/');
+    let top = parts.next().unwrap_or_default();
+    let is_flat = without_generation(top).is_some()
+        && matches!(
+            parts.next(),
+            Some("config" | "keys" | "snapshots" | "index" | "data")
+        );
+    let mut endings = [KEY_CHECK, VMS, "clusters"]
+        .into_iter()
+        .filter_map(|name| top.strip_prefix(name));
+    endings.any(|ending| ending.is_empty() || (is_flat && ending.starts_with('-')))
 }
 
 impl S3 {
-    /// Expiry of a new lock, rounded up to midnight, so that hosts whose clocks differ rarely try to shorten a lock.
-    pub(super) fn locked_until(&self) -> Option<Timestamp> {
-        let day = Timestamp::now().as_second() / DAY_SECONDS + i64::from(self.object_lock_days) + 1;
-        let until = Timestamp::from_second(day * DAY_SECONDS).unwrap_or(Timestamp::MAX);
-        (self.object_lock_days > 0).then_some(until)
+    /// The end of a lock that is set at `now`. `None`: the store does not use Object Lock.
+    pub(super) fn locked_until(&self, now: Timestamp) -> Option<Timestamp> {
+        (self.object_lock_days > 0).then(|| lock_end(now, self.object_lock_days))
     }
 
     /// The last component of the key, if the key is a repository file that Object Lock should protect.
-    fn protected_name<'a>(&self, key: &'a str) -> Option<&'a str> {
+    pub(super) fn protected_name<'a>(&self, key: &'a str) -> Option<&'a str> {
         let path = key.strip_prefix(&self.prefix)?;
-        let (top, _) = path.split_once('/')?;
         let (folder, name) = path.rsplit_once('/')?;
-        let is_ours = [KEY_CHECK, VMS, "clusters"].contains(&top) && path.split('/').all(is_component);
+        let is_ours = is_in_locked_repository(path) && path.split('/').all(is_component);
         (is_ours && !folder.ends_with("/locks") && (name == "config" || is_hash(name))).then_some(name)
     }
 
-    /// Extends Object Lock on all protected files in `folders`, because new backups reuse old packs.
-    pub(in crate::store) fn extend_locks(&self, folders: &[&str]) -> Result<(), ApiError> {
-        let Some(until) = self.locked_until() else {
-            return Ok(());
-        };
-        for folder in folders {
-            self.pages(
-                &format!("{}{folder}/", self.prefix),
-                &[("list-type", "2")],
-                Vec::new(),
-                |mut page| {
-                    page.objects
-                        .retain(|object| self.protected_name(&object.key).is_some());
-                    map_in_parallel(&page.objects, REQUESTS_MAX, |object| {
-                        self.extend_lock(&object.key, until)
-                    })?;
-                    Ok(true)
-                },
-            )?;
+    fn lacks_object_lock(&self, evidence: &str) -> ApiError {
+        let problem = format!(
+            "has no working Object Lock: {evidence}; use a bucket that was created with Object Lock, or `--object-lock-days 0`"
+        );
+        self.server.title.error(Code::StoreUnsuitable, problem)
+    }
+
+    /// Fails if the bucket does not report Object Lock. Returns false if the credentials may not ask for it.
+    pub(in crate::store) fn confirm_object_lock(&self) -> Result<bool, ApiError> {
+        // A server that ignores the parameter answers with a listing.
+        let answer = self.send(&Call::get(super::PAGE_BYTES_MAX), "", &[("object-lock", "")])?;
+        match answer.status() {
+            StatusCode::OK if xml::field(answer.body(), "ObjectLockEnabled") == "Enabled" => Ok(true),
+            StatusCode::FORBIDDEN => Ok(false),
+            status if is_overloaded(status) || xml::error_code(answer.body()) == "NoSuchBucket" => {
+                Err(self.refusal(&answer, "show the Object Lock of", self.bucket.name()))
+            }
+            _ => Err(self.lacks_object_lock("its bucket does not report it as enabled")),
         }
-        Ok(())
+    }
+
+    /// Locks a new object in the stored repository `trial`, extends its lock, and tries to delete its version.
+    pub(in crate::store) fn try_object_lock(&self, trial: &str) -> Result<(), ApiError> {
+        let content = random::<32>();
+        let name = sha256_hex(&content);
+        let outcome = self.try_lock_of(&self.key(trial, FileKind::Pack, &name), &content);
+        // An append-only bucket keeps the object, which does no harm.
+        let _ = self.delete(trial, FileKind::Pack, &name);
+        outcome
+    }
+
+    fn try_lock_of(&self, key: &str, content: &[u8]) -> Result<(), ApiError> {
+        let require = |holds: bool, evidence| {
+            holds
+                .then_some(())
+                .ok_or_else(|| self.lacks_object_lock(evidence))
+        };
+        let is_intact = || {
+            let stored = self.read(key, &[], &(0..content.len() as u64 + 1));
+            stored.map(|stored| stored.as_deref() == Some(content))
+        };
+        let end = Timestamp::now().as_second() + TRIAL_SECONDS;
+        let answer = self.send(&with_lock(upload(content.to_vec()), at_second(end)), key, &[])?;
+        let version = answer.headers().get("x-amz-version-id");
+        let version = version
+            .and_then(|id| id.to_str().ok())
+            .unwrap_or_default()
+            .to_owned();
+        self.succeed(answer, "write and lock", key)?;
+        require(!version.is_empty(), "it keeps no versions")?;
+        require(
+            self.is_locked_until(key, at_second(end))?,
+            "it has not locked a new file",
+        )?;
+        let later = at_second(end + 60);
+        self.extend_lock(key, later)?;
+        require(is_intact()?, "extending a lock has overwritten the file")?;
+        require(self.is_locked_until(key, later)?, "it has not extended a lock")?;
+        self.send(
+            &Call::new(Method::DELETE),
+            key,
+            &[("versionId", version.as_str())],
+        )?;
+        require(is_intact()?, "it has deleted a locked file")
+    }
+
+    /// Extends the locks in `folder` and of the key check, because new backups reuse old packs. Returns the next `renewed_ms`.
+    pub(in crate::store) fn renew_locks(&self, folder: &str, renewed_ms: u64) -> Result<u64, ApiError> {
+        let now = Timestamp::now();
+        let Some(until) = self.locked_until(now) else {
+            return Ok(0);
+        };
+        let detected = self.detect_layout()?;
+        let layout = detected.unwrap_or(self.own_layout());
+        if !self.confirm_object_lock()? {
+            self.try_object_lock(&layout.stored(&format!("{CHECKS}/renewal/1")))?;
+        }
+        let covered = covered_before(renewed_ms, now, self.object_lock_days);
+        for folder in [KEY_CHECK, folder] {
+            let prefix = self.prefix.clone() + &layout.stored(&format!("{folder}/"));
+            self.pages(&prefix, &[("list-type", "2")], Vec::new(), |mut page| {
+                page.objects.retain(|object| {
+                    let is_due = object
+                        .modified
+                        .zip(covered)
+                        .is_none_or(|(modified, covered)| modified >= covered);
+                    is_due && self.protected_name(&object.key).is_some()
+                });
+                map_in_parallel(&page.objects, REQUESTS_MAX, |object| {
+                    self.extend_lock(&object.key, until)
+                })?;
+                Ok(true)
+            })?;
+        }
+        // A store that does not show its key check may have hidden other files too.
+        Ok(detected.map_or(0, |_| now.as_millisecond().unsigned_abs()))
     }
 
     fn extend_lock(&self, key: &str, until: Timestamp) -> Result<(), ApiError> {
@@ -105,164 +186,60 @@ impl S3 {
             return Ok(());
         }
         // A rejected extension is harmless if the existing lock already expires later.
-        let current = self.send(&Call::get(0), key, &query)?;
-        match xml::field(current.body(), "RetainUntilDate").parse::<Timestamp>() {
-            Ok(current) if current >= until => Ok(()),
-            _ => Err(self.refusal(&answer, "extend the Object Lock of", key)),
+        if self.is_locked_until(key, until)? {
+            return Ok(());
         }
+        Err(self.refusal(&answer, "extend the Object Lock of", key))
     }
 
-    pub(in crate::store) fn undelete(
-        &self,
-        limit: Duration,
-        cursor: &mut UndeleteCursor,
-    ) -> Result<UndeleteBackupStoreResponse, ApiError> {
-        let after = cursor.after.clone();
-        let position = Vec::from_iter((!after.is_empty()).then(|| ("key-marker", after.clone())));
-        let mut recovery = Recovery {
-            start: Instant::now(),
-            limit,
-            response: UndeleteBackupStoreResponse::default(),
-            cursor,
-            has_advanced: false,
-        };
-        // The versions of the last key may continue on the next page.
-        let mut pending: Vec<Object> = Vec::new();
-        self.pages(&self.prefix, &[("versions", "")], position, |page| {
-            let was_open = !pending.is_empty();
-            // Skip the pagination marker's own key, which some servers list again.
-            pending.extend(page.objects.into_iter().filter(|object| object.key != after));
-            let last_key = pending.iter().map(|object| object.key.clone()).max();
-            let open = last_key.filter(|_| !page.next.is_empty());
-            let complete = pending.extract_if(.., |object| Some(&object.key) != open.as_ref());
-            self.recover_all(complete.collect(), &mut recovery);
-            thin_out(&mut pending);
-            if let Some(key) = open.filter(|_| recovery.is_late()) {
-                // This key has too many versions for one call, so a retry would make no progress.
-                if was_open && !recovery.has_advanced {
-                    let endless = |_| Err(self.server.nonsense(&format!("too many versions of {key}")));
-                    recovery.pass(&key, self.protected_name(&key).map_or(Ok(false), endless));
-                }
-                recovery.response.incomplete = recovery.has_advanced;
-            }
-            Ok(!recovery.response.incomplete)
-        })?;
-        if recovery.response.incomplete && recovery.cursor.after <= after {
-            return Err(self.server.nonsense("a listing that does not continue"));
+    fn is_locked_until(&self, key: &str, until: Timestamp) -> Result<bool, ApiError> {
+        let answer = self.send(&Call::get(0), key, &[("retention", "")])?;
+        if answer.status() == StatusCode::FORBIDDEN || is_overloaded(answer.status()) {
+            return Err(self.refusal(&answer, "show the Object Lock of", key));
         }
-        Ok(recovery.response)
+        let end = xml::field(answer.body(), "RetainUntilDate").parse::<Timestamp>();
+        Ok(end.is_ok_and(|end| end >= until))
     }
-
-    fn recover_all(&self, mut objects: Vec<Object>, recovery: &mut Recovery<'_>) {
-        // The sort is stable, so each key's versions remain the newest first.
-        objects.sort_by(|a, b| a.key.cmp(&b.key));
-        for versions in objects.chunk_by(|a, b| a.key == b.key) {
-            let key = &versions[0].key;
-            let hidden = self.protected_name(key).filter(|_| is_hidden(versions));
-            if hidden.is_some() && recovery.has_advanced && recovery.is_late() {
-                recovery.response.incomplete = true;
-                break;
-            }
-            recovery.pass(key, hidden.map_or(Ok(false), |name| self.recover(name, versions)));
-        }
-    }
-
-    /// Restores a file's original content from its `versions`. Returns whether the current version changed.
-    fn recover(&self, name: &str, versions: &[Object]) -> Result<bool, ApiError> {
-        let key = &versions[0].key;
-        let (markers, contents): (Vec<_>, Vec<_>) =
-            versions.iter().partition(|version| version.is_delete_marker);
-        if contents.len() == 1 && markers.len() <= MARKERS_MAX && self.remove_markers(&markers)? {
-            return Ok(true);
-        }
-        // `config` has no hash to verify, but it is written only once, so its oldest version is the original.
-        for version in contents
-            .iter()
-            .rev()
-            .take(CANDIDATES_MAX)
-            .filter(|version| version.bytes <= FILE_BYTES_MAX)
-        {
-            let query = [("versionId", version.version.as_str())];
-            let content = self.read(key, &query, &(0..version.bytes + 1))?;
-            let Some(content) = content.filter(|content| name == "config" || sha256_hex(content) == name)
-            else {
-                continue;
-            };
-            if self.read(key, &[], &(0..version.bytes + 1))?.as_ref() == Some(&content) {
-                return Ok(false);
-            }
-            return self.write(key, content, true).map(|()| true);
-        }
-        Ok(false)
-    }
-
-    /// Removing the delete markers saves a download and an upload, but the bucket may forbid it.
-    fn remove_markers(&self, markers: &[&Object]) -> Result<bool, ApiError> {
-        for marker in markers {
-            let query = [("versionId", marker.version.as_str())];
-            if !self
-                .send(&Call::new(Method::DELETE), &marker.key, &query)?
-                .status()
-                .is_success()
-            {
-                return Ok(false);
-            }
-        }
-        Ok(true)
-    }
-}
-
-/// Drops the versions of one key that its recovery does not use. An intruder can add any number of them.
-fn thin_out(versions: &mut Vec<Object>) {
-    let mut older = versions
-        .iter()
-        .filter(|version| !version.is_delete_marker)
-        .count();
-    let (mut markers, mut has_current) = (0, false);
-    versions.retain(|version| {
-        if version.is_delete_marker {
-            markers += 1;
-            // Keep one extra marker to show that the limit was exceeded.
-            return markers <= MARKERS_MAX + 1;
-        }
-        older -= 1;
-        let is_current = version.is_latest && !std::mem::replace(&mut has_current, true);
-        is_current || older < CANDIDATES_MAX
-    });
-}
-
-/// Whether a key's current content may differ from its original content.
-fn is_hidden(versions: &[Object]) -> bool {
-    let Some(oldest) = versions.iter().rfind(|version| !version.is_delete_marker) else {
-        return false;
-    };
-    let current = versions
-        .iter()
-        .find(|version| version.is_latest && !version.is_delete_marker);
-    current.is_none_or(|current| {
-        current.version != oldest.version && (current.etag.is_empty() || current.etag != oldest.etag)
-    })
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
+    fn noon(day: i64) -> Timestamp {
+        at_second((20_000 + day) * DAY_SECONDS + DAY_SECONDS / 2)
+    }
+
     #[test]
-    fn version_filter_keeps_current_and_oldest_object_versions() {
-        let version = |number: u64| Object {
-            bytes: number,
-            is_latest: number == 0,
-            is_delete_marker: number % 2 == 1,
-            ..Object::default()
-        };
-        let mut versions = Vec::new();
-        for page in 0..5 {
-            versions.extend((page * 100..page * 100 + 100).map(version));
-            thin_out(&mut versions);
+    fn locks_last_at_least_their_days_and_are_renewed_in_steps() {
+        for (days, step) in [(1, 1), (7, 2), (30, 10), (365, 10)] {
+            let mut full_renewals = 0;
+            for day in 0..60 {
+                let spare = lock_end(noon(day), days).as_second() - noon(day + i64::from(days)).as_second();
+                assert!((0..=step * DAY_SECONDS).contains(&spare));
+                match covered_before(noon(day - 1).as_millisecond().unsigned_abs(), noon(day), days) {
+                    Some(covered) => assert_eq!(covered, noon(day - 2)),
+                    None => full_renewals += 1,
+                }
+            }
+            assert_eq!(full_renewals, 60 / step);
         }
-        assert_eq!(versions.len(), 1 + MARKERS_MAX + 1 + CANDIDATES_MAX);
-        versions.retain(|version| !version.is_delete_marker);
-        assert_eq!(versions, [0, 494, 496, 498].map(version));
+    }
+
+    #[test]
+    fn an_unknown_or_future_renewal_covers_nothing() {
+        for renewed_ms in [0, noon(1).as_millisecond().unsigned_abs(), u64::MAX] {
+            assert_eq!(covered_before(renewed_ms, noon(0), 30), None);
+        }
+    }
+
+    #[test]
+    fn both_layouts_are_locked_but_no_trial_and_no_other_store() {
+        for path in ["vms/a/1/config", "vms-a-1/data/00/00", "key-check-1/config"] {
+            assert!(is_in_locked_repository(path), "{path}");
+        }
+        for path in ["checks/leader/1/config", "vms-2/vms/a/1/config", "vms-old/config"] {
+            assert!(!is_in_locked_repository(path), "{path}");
+        }
     }
 }

@@ -1,5 +1,7 @@
 //! Parses the XML responses of S3. Ignores XML namespaces, which differ between servers.
 
+use jiff::Timestamp;
+use percent_encoding::percent_decode_str;
 use roxmltree::{Document, Node};
 
 /// An object, one of its versions, or a delete marker.
@@ -7,6 +9,7 @@ use roxmltree::{Document, Node};
 pub(super) struct Object {
     pub(super) key: String,
     pub(super) bytes: u64,
+    pub(super) modified: Option<Timestamp>,
     pub(super) etag: String,
     pub(super) version: String,
     pub(super) is_latest: bool,
@@ -58,19 +61,29 @@ impl Page {
             ],
             _ => return None,
         };
+        let is_encoded = text(root, "EncodingType") == "url";
+        let value = |node: Node<'_, '_>, name: &str| {
+            let raw = text(node, name);
+            if is_encoded && matches!(name, "Key" | "Prefix" | "NextKeyMarker") {
+                return percent_decode_str(&raw.replace('+', " "))
+                    .decode_utf8_lossy()
+                    .into_owned();
+            }
+            raw.to_owned()
+        };
         let mut page = Self::default();
         for node in root.children() {
             match node.tag_name().name() {
-                "CommonPrefixes" => page.folders.push(text(node, "Prefix").to_owned()),
+                "CommonPrefixes" => page.folders.push(value(node, "Prefix")),
                 tag @ ("Contents" | "Version" | "DeleteMarker") => {
                     let is_delete_marker = tag == "DeleteMarker";
                     page.objects.push(Object {
-                        key: text(node, "Key").to_owned(),
-                        bytes: if is_delete_marker {
-                            0
-                        } else {
-                            text(node, "Size").parse().ok()?
+                        key: value(node, "Key"),
+                        bytes: match text(node, "Size") {
+                            "" => 0,
+                            size => size.parse().ok()?,
                         },
+                        modified: text(node, "LastModified").parse().ok(),
                         etag: text(node, "ETag").to_owned(),
                         version: text(node, "VersionId").to_owned(),
                         is_latest: text(node, "IsLatest") == "true",
@@ -83,7 +96,7 @@ impl Page {
         if text(root, "IsTruncated") == "true" {
             let all = markers
                 .iter()
-                .map(|(parameter, tag)| (*parameter, text(root, tag).to_owned()));
+                .map(|(parameter, tag)| (*parameter, value(root, tag)));
             page.next = all.filter(|(_, value)| !value.is_empty()).collect();
             if page.next.is_empty() {
                 return None;
@@ -110,6 +123,16 @@ mod tests {
         assert_eq!(page.next, [("continuation-token", "a&b".to_owned())]);
         assert_eq!((page.objects[0].key.as_str(), page.objects[0].bytes), ("k", 7));
         assert_eq!(Page::parse(PAGE.replace("a&amp;b", "").as_bytes()), None);
+    }
+
+    #[test]
+    fn keys_are_decoded_only_if_the_listing_declares_an_encoding() {
+        for (declaration, key) in [("<EncodingType>url</EncodingType>", "a/b c"), ("", "a%2Fb+c")] {
+            let body = format!(
+                "<ListBucketResult>{declaration}<Contents><Key>a%2Fb+c</Key></Contents></ListBucketResult>"
+            );
+            assert_eq!(Page::parse(body.as_bytes()).unwrap().objects[0].key, key);
+        }
     }
 
     #[test]

@@ -1,5 +1,8 @@
 //! Tests backups through the controller's API, with an in-process fake store.
 
+mod listings;
+mod stores;
+
 use std::sync::{Arc, Mutex};
 
 use drover_controller::backup_workers::BackupWorkers;
@@ -22,6 +25,51 @@ struct Contents {
     files: Vec<Vec<u8>>,
     /// Number of attempts to save a file in the store named `hung`. They never complete.
     hung_saves: usize,
+    /// The result of testing the store.
+    findings: Vec<v1::StoreFinding>,
+    has_old_worker: bool,
+    /// Number of repositories that were listed, and the number beyond which a listing fails.
+    listed: usize,
+    listed_max: Option<usize>,
+    /// The result of maintenance jobs.
+    health: Option<v1::BackupHealth>,
+}
+
+impl Contents {
+    fn open(&mut self, key_check: Option<v1::RepositoryAccess>, create: bool) -> Result<(), ApiError> {
+        let password = key_check.unwrap().password;
+        if self.password.is_none() && !create {
+            return Err(ApiError::new(Code::StoreRefused, "no key check"));
+        }
+        if *self.password.get_or_insert_with(|| password.clone()) != password {
+            return Err(ApiError::new(Code::WrongRecoveryKey, "another key"));
+        }
+        Ok(())
+    }
+
+    fn list(&mut self, list: &v1::WorkerList) -> Result<WorkerResult, ApiError> {
+        if self
+            .listed_max
+            .is_some_and(|max| self.listed + list.repositories.len() > max)
+        {
+            return Err(ApiError::new(Code::StoreUnreachable, "timeout"));
+        }
+        self.listed += list.repositories.len();
+        let mut result = WorkerResult::default();
+        for source in self.backups.iter().rev() {
+            let backup = source.backup.clone().unwrap();
+            if ["", "latest", backup.id.as_str()].contains(&list.with_vm.as_str())
+                && list
+                    .repositories
+                    .iter()
+                    .any(|asked| asked.folder.ends_with(&backup.uuid))
+            {
+                result.backups.push(backup);
+                result.vm = result.vm.or(source.vm.clone());
+            }
+        }
+        Ok(result)
+    }
 }
 
 #[derive(Default)]
@@ -32,17 +80,18 @@ impl Store {
         let (mut contents, mut result) = (self.0.lock().unwrap(), WorkerResult::default());
         match work {
             Work::OpenStore(open) => {
-                let password = open.key_check.unwrap().password;
-                if *contents.password.get_or_insert_with(|| password.clone()) != password {
-                    return Err(ApiError::new(Code::WrongRecoveryKey, "another key"));
-                }
+                contents.open(open.key_check, open.create)?;
                 let backups = contents.backups.iter().flat_map(|source| &source.backup);
                 result.uuids = backups.map(|backup| backup.uuid.clone()).collect();
             }
-            Work::List(_) => {
-                let newest = contents.backups.last().cloned().unwrap_or_default();
-                (result.backups, result.vm) = (Vec::from_iter(newest.backup), newest.vm);
+            Work::CheckStore(_) if contents.has_old_worker => {
+                return Err(ApiError::new(Code::BackupUnsupported, "too old"));
             }
+            Work::CheckStore(check) => {
+                contents.open(check.key_check, check.create)?;
+                result.findings.clone_from(&contents.findings);
+            }
+            Work::List(list) => return contents.list(&list),
             Work::SaveFile(_) => contents.files.push(input),
             // The fake undelete takes three calls, and reports a failed file in the first. `files` counts the calls.
             Work::Undelete(work) => {
@@ -95,15 +144,20 @@ async fn cluster_with(store: &Arc<Store>) -> Cluster {
     cluster.set_backup_workers(0, store.clone());
     let level = || cluster.node(0).read(State::feature_level);
     until("all features", || (level() == FEATURE_LEVEL).then_some(())).await;
+    register_host1(&cluster, false).await;
+    cluster
+}
+
+async fn register_host1(cluster: &Cluster, supports_backup_options: bool) {
     let request = v1::RegisterHostRequest {
         spec: Some(v1::HostSpec {
             supports_backups: true,
+            supports_backup_options,
             ..host_spec("host1", "127.0.0.1:1")
         }),
         ..Default::default()
     };
-    agent(&cluster, 0, "host1").register_host(request).await.unwrap();
-    cluster
+    agent(cluster, 0, "host1").register_host(request).await.unwrap();
 }
 
 /// Does the next backup job of host1.
@@ -142,6 +196,8 @@ async fn do_job(cluster: &Cluster, store: &Store) {
             backup: result.backup.clone(),
             vm: take.vm,
         });
+    } else {
+        result.health.clone_from(&store.0.lock().unwrap().health);
     }
     let report = v1::ReportJobRequest {
         host: "host1".into(),
@@ -151,6 +207,49 @@ async fn do_job(cluster: &Cluster, store: &Store) {
         ..Default::default()
     };
     assert!(host1.report_job(report).await.unwrap().into_inner().current);
+}
+
+async fn back_up_web(cluster: &Cluster, store: &Store) {
+    let request = v1::CreateVmBackupRequest {
+        vm: "web".into(),
+        ..Default::default()
+    };
+    user(cluster, 0).create_vm_backup(request).await.unwrap();
+    do_job(cluster, store).await;
+}
+
+/// Starts a cluster whose stopped VM "web" has a backup in the store "far".
+async fn backed_up() -> (Cluster, Arc<Store>) {
+    let store = Arc::new(Store::default());
+    let cluster = cluster_with(&store).await;
+    user(&cluster, 0)
+        .add_backup_store(add_store("a", 0))
+        .await
+        .unwrap();
+    create_stopped(&cluster, "web").await;
+    back_up_web(&cluster, &store).await;
+    (cluster, store)
+}
+
+/// Waits until a VM has a backup status that `is_reached` accepts.
+async fn until_status(cluster: &Cluster, what: &str, is_reached: impl Fn(&v1::BackupStatus) -> bool) {
+    let statuses = || cluster.node(0).read(|state| state.backup_statuses(|_, _| true));
+    until(what, || statuses().iter().any(&is_reached).then_some(())).await;
+}
+
+async fn until_problem(cluster: &Cluster, kind: &str) {
+    until_status(cluster, kind, |status| {
+        status.problems.iter().any(|problem| problem.kind == kind)
+    })
+    .await;
+}
+
+async fn assert_gauge(cluster: &Cluster, name: &str, value: u64) {
+    let text = metrics(cluster, 0).await;
+    assert!(
+        text.contains(&format!("drover_backup_{name}{{store=\"far\"}} {value}")),
+        "{name}: {text}"
+    );
 }
 
 async fn create_stopped(cluster: &Cluster, name: &str) -> v1::Vm {
@@ -167,12 +266,7 @@ async fn a_new_cluster_restores_a_vm_by_its_name_with_only_the_store_and_the_key
     let (old, new) = tokio::join!(cluster_with(&store), cluster_with(&store));
     user(&old, 0).add_backup_store(add_store("a", 0)).await.unwrap();
     let vm = create_stopped(&old, "web").await;
-    let request = v1::CreateVmBackupRequest {
-        vm: "web".into(),
-        ..Default::default()
-    };
-    user(&old, 0).create_vm_backup(request).await.unwrap();
-    do_job(&old, &store).await;
+    back_up_web(&old, &store).await;
 
     let mut admin = user(&new, 0);
     let refused = admin.add_backup_store(add_store("b", 0)).await;
@@ -229,8 +323,10 @@ async fn leader_backs_up_the_cluster_state_and_starts_a_policy_run() {
         }),
         ..Default::default()
     };
-    let refused = admin.set_backup_policy(policy("Mars/Olympus")).await;
-    assert_eq!(fault(refused).field, "policy.time_zone");
+    for zone in ["Mars/Olympus", "Etc/Unknown"] {
+        let refused = admin.set_backup_policy(policy(zone)).await;
+        assert_eq!(fault(refused).field, "policy.time_zone");
+    }
     let nightly = admin
         .set_backup_policy(policy("Europe/Berlin"))
         .await
@@ -256,13 +352,8 @@ async fn leader_backs_up_the_cluster_state_and_starts_a_policy_run() {
         .await;
     let status = statuses.unwrap().into_inner().statuses.remove(0);
     assert_eq!(status.last_good.unwrap().policy, "nightly");
-    let text = metrics(&cluster, 0).await;
-    for series in [
-        "drover_backup_vms{store=\"far\"} 1",
-        "drover_backup_overdue_vms{store=\"far\"} 0",
-    ] {
-        assert!(text.contains(series), "{text}");
-    }
+    assert_gauge(&cluster, "vms", 1).await;
+    assert_gauge(&cluster, "overdue_vms", 0).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -310,4 +401,15 @@ async fn undelete_resumes_with_same_settings_and_reports_failures_last() {
     add.store.as_mut().unwrap().url = "/nonexistent/moved".into();
     user(&cluster, 0).add_backup_store(add).await.unwrap();
     assert_eq!(undelete().await.unwrap().into_inner().files, 1);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn stopped_vm_is_backed_up_after_a_cluster_shutdown() {
+    let (cluster, store) = backed_up().await;
+    user(&cluster, 0)
+        .shutdown_cluster(v1::ShutdownClusterRequest::default())
+        .await
+        .unwrap();
+    back_up_web(&cluster, &store).await;
+    assert_eq!(store.0.lock().unwrap().backups.len(), 2);
 }
