@@ -14,7 +14,7 @@ use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 use drover_proto::v1::{
-    ExitedRun, QuerySilenceRequest, ReportVmRequest, RunId, RunSilences, VmState, WitnessRef,
+    ExitedRun, Host, QuerySilenceRequest, ReportVmRequest, RunId, RunSilences, VmState, WitnessRef,
 };
 use drover_proto::{ApiError, Code};
 use drover_state::fencing::runs_to_end;
@@ -52,6 +52,12 @@ struct Answer {
     witness: WitnessRef,
     silences: RunSilences,
     silence_needed: Duration,
+}
+
+impl Answer {
+    fn hears_keeper(&self) -> bool {
+        self.silences.latest.is_some() && Duration::from_millis(self.silences.latest_ms) < self.silence_needed
+    }
 }
 
 /// The runs of one host that have ended.
@@ -163,6 +169,9 @@ impl EndedRuns {
 impl Round {
     fn verdict(&self, state: &State, host: &str) -> Verdict {
         let (mut exited, mut expired) = (Vec::new(), Vec::new());
+        // A host that is silent as a whole is left to `HostDown`, which a grace period precedes after a mass loss.
+        let is_alive = state.host(host).is_some_and(Host::is_heard_by_witnesses)
+            && self.answers.iter().any(Answer::hears_keeper);
         for vm in state.vms_on(host).filter(|vm| occupies(vm)) {
             let Some(spec) = &vm.spec else { continue };
             let run = RunId {
@@ -174,7 +183,7 @@ impl Round {
                 if exit.powered_off || !self.is_reachable {
                     exited.push(exit_report(host, run, exit.powered_off));
                 }
-            } else if self.has_majorities(is_silent) {
+            } else if is_alive && self.has_majorities(is_silent) {
                 expired.push(run);
             }
         }

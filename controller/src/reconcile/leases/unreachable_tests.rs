@@ -152,6 +152,26 @@ fn answers_about_runs_do_not_count_after_another_query_or_a_heartbeat() {
 }
 
 #[test]
+fn single_runs_expire_only_while_witnesses_hear_their_host() {
+    for (why, latest_ms, commands) in [
+        (Code::HeardByWitnesses, 100, 1),
+        (Code::HeardByWitnesses, 9_000, 0),
+        (Code::WitnessesMissing, 100, 0),
+    ] {
+        let mut leader = Leader::new(why, &["frozen"]);
+        for query in leader.query(8_000) {
+            let silences = RunSilences {
+                latest: Some(KeeperRuns::default()),
+                latest_ms,
+                other_runs_ms: 9_000,
+            };
+            leader.task.ended_runs.on_answer(&query, silences, query.sent);
+        }
+        assert_eq!(leader.plan(8_100).len(), commands, "{why:?}, {latest_ms} ms");
+    }
+}
+
+#[test]
 fn one_witness_is_enough_to_report_exited_vmms() {
     let mut leader = Leader::new(Code::HeardByWitnesses, &["killed", "living", "off"]);
     let queries = leader.query(8_000);
