@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use drover_proto::v1::{BackupPolicy, OperationRecord, Vm};
+use drover_state::levels::BACKUP_HEALTH;
 use drover_state::{State, labels_of, uuid_of};
 
 use super::operations::Unsettled;
@@ -66,9 +67,13 @@ impl Schedules {
                 let old = state.vms().filter(|vm| is_known && vm.created_ms <= run_ms);
                 schedule.owed = old.map(|vm| uuid_of(vm).to_owned()).collect();
             }
-            schedule
-                .owed
-                .retain(|uuid| state.vm_with_uuid(uuid).is_some_and(|vm| selects(&policy, vm)));
+            // Released levels skip a VM whose creation a clock step has moved behind the run.
+            let is_old = |vm: &Vm| state.feature_level() >= BACKUP_HEALTH || vm.created_ms <= run_ms;
+            schedule.owed.retain(|uuid| {
+                state
+                    .vm_with_uuid(uuid)
+                    .is_some_and(|vm| selects(&policy, vm) && is_old(vm))
+            });
             let own = begun
                 .iter()
                 .filter(|one| one.title.ends_with(&format!(" for policy {name}")));

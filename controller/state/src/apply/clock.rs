@@ -193,6 +193,7 @@ impl Tx<'_> {
         let step_ms = set.offset_ms.saturating_sub(self.state.clock.offset_ms);
         if step_ms != 0 {
             let to_ms = self.now_ms.saturating_add_signed(step_ms);
+            self.keep_first_backups_due();
             self.state.move_times(self.now_ms, to_ms);
             (self.now_ms, self.state.clock.offset_ms) = (to_ms, set.offset_ms);
             let message = format!(

@@ -405,6 +405,26 @@ fn scheduled_backups_cannot_fill_the_operation_history() {
 }
 
 #[test]
+fn clock_step_during_a_policy_run_does_not_skip_a_new_vm() {
+    let mut c = with_vm();
+    c.ok(set_policy(|_| ()));
+    c.now_ms += 60_000;
+    let since_ms = c.state.backup_policies().next().unwrap().since_ms;
+    c.ok(Kind::AdvanceBackupPolicy(AdvanceBackupPolicy {
+        name: "nightly".into(),
+        since_ms,
+        to_ms: c.now_ms,
+        runs: true,
+    }));
+    c.ok(Kind::SetClock(drover_proto::v1::SetClock {
+        offset_ms: 120_000,
+        ..Default::default()
+    }));
+    plan_after(&mut c, 0);
+    assert_eq!(take_of(&only_job(&c).1).policy, "nightly");
+}
+
+#[test]
 fn clock_step_back_preserves_time_since_the_last_policy_run() {
     let mut c = with_vm();
     c.ok(set_policy(|_| ()));

@@ -4,14 +4,14 @@ use drover_proto::backups::id_text;
 use drover_proto::text::Text;
 use drover_proto::v1::backup_job::Work;
 use drover_proto::v1::{
-    BackupJobResult, BackupRecord, BackupTask, MaintainBackups, PolicyOutcome, Reason, TakeBackup, Vm,
-    VmBackup,
+    BackupJobResult, BackupRecord, BackupTask, MaintainBackups, PolicyOutcome, Reason, ServedRun, TakeBackup,
+    Vm, VmBackup,
 };
 use drover_proto::{Code, text};
 
 use crate::apply::Tx;
 use crate::backups::audits::note_slice;
-use crate::backups::due::is_pruning_failing;
+use crate::backups::due::{due_since, is_pruning_failing};
 use crate::backups::health::{HOUR_MS, is_damage, is_in_doubt, is_lost};
 use crate::backups::tasks::check_possible;
 use crate::levels::BACKUP_HEALTH;
@@ -78,6 +78,26 @@ impl Tx<'_> {
             record.outcomes.insert(at, first);
         }
         record.outcomes.get_mut(at)
+    }
+
+    /// Notes the VMs that wait for a policy's first backup. A clock step can move their creation behind the policy's run.
+    pub(in crate::apply) fn keep_first_backups_due(&mut self) {
+        if self.state.feature_level < BACKUP_HEALTH {
+            return;
+        }
+        let (vms, policies) = (self.state.vms.clone(), self.state.backups.policies.clone());
+        for stored in policies.values() {
+            let policy = policy_of(stored);
+            for vm in vms.values().filter(|vm| due_since(stored, vm, None, 0).is_some()) {
+                let runs = &mut self.record_in(&spec_of(vm).uuid, &policy.store).runs;
+                if runs.iter().all(|served| served.policy != policy.name) {
+                    runs.push(ServedRun {
+                        policy: policy.name.clone(),
+                        run: 0,
+                    });
+                }
+            }
+        }
     }
 
     /// Changes the selected records. It reads all records, so only an administrator's change of settings may call it.
