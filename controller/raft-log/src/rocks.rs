@@ -465,7 +465,9 @@ mod tests {
             "manual_wal_flush=true",
             "wal_recovery_mode=kPointInTimeRecovery",
             "paranoid_checks=true",
-            "write_buffer_size=16777216",
+            "write_buffer_size=4194304",
+            "max_write_buffer_number=6",
+            "level0_stop_writes_trigger=144",
             "keep_log_file_num=2",
             "max_log_file_size=1048576",
         ] {

@@ -16,6 +16,7 @@ const ALLOWED: &[(&str, usize)] = &[
     ("apply/mod.rs", 2),
     ("apply/outages.rs", 1),
     ("apply/unreachable.rs", 1),
+    ("backups/problems.rs", 1),
     ("hosts/identity.rs", 1),
     ("migrations/moving_disks.rs", 1),
     ("reasons.rs", 2),

@@ -36,10 +36,10 @@ fn two_generations(cluster: &StorageCluster) -> [Saved; 3] {
     };
     let first = saved(back_up(cluster));
     let (second, pack) = back_up_new_pack(cluster);
-    let (second, data) = (saved(second), fs::read(&pack).unwrap());
-    fs::remove_file(&pack).unwrap();
+    let (second, data) = (saved(second), fs::read(&pack).expect("the pack is readable"));
+    fs::remove_file(&pack).expect("the pack can be removed");
     assert_refused(cluster, &format!("backup verify {VM}"), "backup_damaged");
-    fs::write(&pack, data).unwrap();
+    fs::write(&pack, data).expect("the pack can be written");
     write_noise(cluster, ROOT, 1, 5);
     let third = back_up(cluster);
     assert_eq!(third.generation, 2, "{third:?}");
@@ -50,26 +50,37 @@ fn two_generations(cluster: &StorageCluster) -> [Saved; 3] {
 /// The paths of the files, relative to the store. Names are random, so a seed must select by generation, kind and size.
 fn candidates(store: &Path) -> Vec<PathBuf> {
     let files = files_in(store);
-    let relative = files
-        .iter()
-        .map(|file| file.strip_prefix(store).unwrap().to_owned());
+    let relative = files.iter().map(|file| {
+        file.strip_prefix(store)
+            .expect("the file is in the store")
+            .to_owned()
+    });
     // Without the key check a verification is retried for over a minute, so the test removes it separately.
     let mut paths: Vec<_> = relative.filter(|path| !path.starts_with("key-check")).collect();
     paths.sort_by_cached_key(|path| {
-        let file = store.join(path).metadata().unwrap();
-        let place: PathBuf = path.parent().unwrap().iter().take(4).collect();
-        (place, file.len() / MIB, file.modified().unwrap())
+        let file = store.join(path).metadata().expect("the file exists");
+        let place: PathBuf = path
+            .parent()
+            .expect("the file is in a folder")
+            .iter()
+            .take(4)
+            .collect();
+        (
+            place,
+            file.len() / MIB,
+            file.modified().expect("the file has a time"),
+        )
     });
     paths
 }
 
 fn index_below(random: &mut Random, limit: usize) -> usize {
-    usize::try_from(random.below(limit as u64)).unwrap()
+    usize::try_from(random.below(limit as u64)).expect("it is below the limit")
 }
 
 fn inflict(harm: Harm, store: &Path, path: &Path, random: &mut Random) {
     let file = store.join(path);
-    let mut data = fs::read(&file).unwrap();
+    let mut data = fs::read(&file).expect("the file is readable");
     let at = index_below(random, data.len());
     eprintln!("{harm:?}: {} at {at}", path.display());
     match harm {
@@ -81,12 +92,12 @@ fn inflict(harm: Harm, store: &Path, path: &Path, random: &mut Random) {
         Harm::Remove => fs::remove_file(file),
         Harm::RemoveFolder => {
             let levels = 1 + index_below(random, path.iter().count() - 1);
-            let folder = file.ancestors().nth(levels).unwrap();
+            let folder = file.ancestors().nth(levels).expect("the folder is in the store");
             eprintln!("removing {}", folder.display());
             fs::remove_dir_all(folder)
         }
     }
-    .unwrap();
+    .expect("the store is writable");
 }
 
 /// Whether the backup restores, as a new VM.
@@ -108,14 +119,16 @@ fn assert_truthful(cluster: &StorageCluster, backups: &[Saved], round: usize) ->
     // Listings and restores report damage too, so the status is read before them.
     let verified = cluster.try_run(&format!("backup verify {VM}"));
     let status: Value = read(cluster, &format!("status {VM}"));
-    let table = cluster.try_run(&format!("backup status {VM}")).unwrap();
+    let table = cluster
+        .try_run(&format!("backup status {VM}"))
+        .expect("the status is shown");
     let listing = cluster
         .ctl()
         .args(["backup", "list", VM, "--json"])
         .output()
-        .unwrap();
+        .expect("ctl starts");
     let listed: Vec<Backup> = match listing.status.success() {
-        true => serde_json::from_slice(&listing.stdout).unwrap(),
+        true => serde_json::from_slice(&listing.stdout).expect("the list is JSON"),
         false => Vec::new(),
     };
     let warnings = String::from_utf8_lossy(&listing.stderr);
