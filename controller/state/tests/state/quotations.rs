@@ -7,6 +7,7 @@ use std::path::Path;
 /// arguments, or builds a message that teams cannot read.
 const ALLOWED: &[(&str, usize)] = &[
     ("apply/audit.rs", 2),
+    ("apply/backups/reports.rs", 1),
     ("apply/bmc.rs", 2),
     ("apply/bmc_checks.rs", 1),
     ("apply/controllers.rs", 1),
@@ -17,6 +18,7 @@ const ALLOWED: &[(&str, usize)] = &[
     ("apply/outages.rs", 1),
     ("apply/unreachable.rs", 1),
     ("backups/problems.rs", 1),
+    ("backups/saved.rs", 1),
     ("hosts/identity.rs", 1),
     ("migrations/moving_disks.rs", 1),
     ("reasons.rs", 2),
