@@ -100,14 +100,37 @@ fn follow(
     let Some(hint) = Hint::parse(&content) else {
         return Ok(None);
     };
-    let repository = Repository::open(store, access, hint.generation)?;
     let next = catalog::path(access, hint.generation.saturating_add(1));
-    if content != hint.encode(access, &catalog::snapshot_ids(&repository)?)
-        || repository::exists(&**store, &next)?
-    {
+    let (repository, has_next) = both(
+        || Repository::open(store, access, hint.generation),
+        || repository::exists(&**store, &next),
+    );
+    let repository = repository?;
+    let (snapshots, newest) = both(
+        || catalog::snapshot_ids(&repository),
+        || catalog::load(&repository, hint.newest),
+    );
+    if content != hint.encode(access, &snapshots?) || has_next? {
         return Ok(None);
     }
-    Ok(catalog::load(&repository, hint.newest)?.map(|snapshot| (repository, snapshot)))
+    Ok(newest?.map(|snapshot| (repository, snapshot)))
+}
+
+/// Makes two requests at the same time, or in turn if no thread can be started.
+fn both<A, B: Send>(first: impl FnOnce() -> A, second: impl Fn() -> B + Sync) -> (A, B) {
+    std::thread::scope(|scope| {
+        let thread = std::thread::Builder::new().spawn_scoped(scope, &second);
+        let first = first();
+        match thread {
+            Ok(thread) => (
+                first,
+                thread
+                    .join()
+                    .unwrap_or_else(|panic| std::panic::resume_unwind(panic)),
+            ),
+            Err(_) => (first, second()),
+        }
+    })
 }
 
 /// Rewrites the hint of a VM unless it is valid. Ignores failures, and folders outside of `vms`.

@@ -16,8 +16,8 @@ use crate::repository::{self, Repository};
 use crate::tasks::map_in_parallel;
 use crate::{catalog, hints, restore};
 
-/// Number of hints that are followed concurrently, with one request at a time each.
-const HINT_THREADS: usize = 128;
+/// Number of hints that are followed concurrently, with up to two requests at a time each.
+const HINT_THREADS: usize = 256;
 /// Number of repositories whose snapshots are read concurrently, with many requests at a time each.
 const THREADS: usize = 8;
 const PROBLEMS_MAX: usize = 1000;

@@ -14,7 +14,7 @@ const VM_LIST: &str = "vm-list";
 const UUID_BYTES_MAX: u64 = 128;
 const VMS_MAX: usize = 100_000;
 /// Number of concurrent reads. The files are tiny, and a restore by name waits for all of them.
-const THREADS: usize = 128;
+const THREADS: usize = 256;
 
 pub(super) fn register(backend: &dyn Backend, layout: Layout, uuid: &str) -> Result<(), ApiError> {
     let name = sha256_hex(uuid.as_bytes());
