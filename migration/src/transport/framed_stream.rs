@@ -5,6 +5,7 @@ use std::time::{Duration, Instant};
 
 use drover_proto::{ApiError, Code};
 
+use super::wakeup::{self, Wakeup};
 use super::{POLL_INTERVAL, PeerTimeout, Stream, failure, is_timeout};
 use crate::codec::{self, Frame, HEADER_BYTES, Kind, Message, bad_frame};
 use crate::control::Control;
@@ -61,6 +62,8 @@ pub struct FramedStream<'c, S> {
     /// Whether a frame was only partly sent. If so, no further frame can be sent.
     incomplete_frame: bool,
     send_buffer: Vec<u8>,
+    /// The last progress of a wait that spans several calls of [`FramedStream::receive_or_wake`].
+    waiting: Option<LastProgress>,
 }
 
 /// Time limit of a call, and whether its monitor can interrupt it.
@@ -106,6 +109,7 @@ impl<'c, S: Stream> FramedStream<'c, S> {
             received: 0,
             incomplete_frame: false,
             send_buffer: Vec::new(),
+            waiting: None,
         })
     }
 
@@ -234,6 +238,33 @@ impl<'c, S: Stream> FramedStream<'c, S> {
         self.receive_with(buffer, self.default_timeout(), self.default_timeout())
     }
 
+    /// As [`FramedStream::receive`], but returns `None` after a short wait, which `wakeup` ends, if no frame had begun.
+    /// The idle timeout continues across such calls.
+    pub(crate) fn receive_or_wake<'b>(
+        &mut self,
+        buffer: &'b mut Vec<u8>,
+        wakeup: &Wakeup,
+    ) -> Result<Option<(Frame<'b>, usize)>, StreamError> {
+        let mut progress = self.waiting.take().unwrap_or_else(|| self.last_progress_now());
+        let (mut first, timeout) = ([0], self.default_timeout());
+        match wakeup.read(&mut self.stream, &mut first) {
+            Ok(0) => Err(ApiError::new(Code::LinkLost, "the peer closed the link").into()),
+            Ok(_) => self.receive_rest(first[0], buffer, timeout).map(Some),
+            Err(error) => {
+                // Messages sent between the calls change this count, but do not show that the peer is alive.
+                progress.unacknowledged = None;
+                self.retry_or_fail("cannot receive from the peer", &error, &mut progress, timeout)?;
+                self.waiting = Some(progress);
+                Ok(None)
+            }
+        }
+    }
+
+    /// Whether a small message can be sent even if the peer does not read.
+    pub(crate) fn is_writable(&self) -> bool {
+        wakeup::is_writable(&self.stream)
+    }
+
     /// As [`FramedStream::receive`], but waits for the beginning of the frame without a timeout.
     pub fn receive_without_idle_timeout<'b>(
         &mut self,
@@ -271,10 +302,21 @@ impl<'c, S: Stream> FramedStream<'c, S> {
         before_frame: IoTimeout,
         inside_frame: IoTimeout,
     ) -> Result<(Frame<'b>, usize), StreamError> {
+        let mut first = [0];
+        self.read(&mut first, 0, before_frame)?;
+        self.receive_rest(first[0], buffer, inside_frame)
+    }
+
+    /// Reads the frame that has begun with the byte `first`.
+    fn receive_rest<'b>(
+        &mut self,
+        first: u8,
+        buffer: &'b mut Vec<u8>,
+        inside_frame: IoTimeout,
+    ) -> Result<(Frame<'b>, usize), StreamError> {
         let mut raw = [0; HEADER_BYTES];
-        let (begin, rest) = raw.split_at_mut(1);
-        self.read(begin, 0, before_frame)?;
-        self.read(rest, 1, inside_frame)?;
+        raw[0] = first;
+        self.read(&mut raw[1..], 1, inside_frame)?;
         let header = codec::decode_header(&raw, self.received)?;
         if header.kind == Kind::PagesWithoutCrc && !self.has_integrity() {
             return Err(bad_frame("received pages without a checksum on a stream without TLS").into());
@@ -462,6 +504,18 @@ mod tests {
             panic!("no fault")
         };
         assert_eq!(fault.code, Code::BadFrame);
+    }
+
+    #[test]
+    fn interrupted_waits_add_up_to_the_idle_timeout() {
+        let (near, _far) = UnixStream::pair().unwrap();
+        let (control, wakeup) = (control(), Wakeup::new().unwrap());
+        let mut stream = FramedStream::new(near, Duration::from_millis(2), &control).unwrap();
+        let error = (0..4 * SLOW_PEER_FACTOR).find_map(|round| {
+            stream.send(&ack(round)).unwrap();
+            stream.receive_or_wake(&mut Vec::new(), &wakeup).err()
+        });
+        assert!(matches!(error, Some(StreamError::Failed(fault)) if fault.code == Code::LinkLost));
     }
 
     #[test]

@@ -75,12 +75,11 @@ impl Listener {
         verify: impl Fn(&[CertificateDer<'_>]) -> Result<(), ApiError> + Sync,
         control: &Control,
     ) -> Result<HostStream, ApiError> {
-        let tls = without_tickets(tls);
         let mut source = None;
         self.accept_until_done(
             control,
             None,
-            |tcp, is_cancelled| encrypted(tcp, &tls, &verify, is_cancelled),
+            |tcp, is_cancelled| encrypted(tcp, tls, &verify, is_cancelled),
             |stream| {
                 source = Some(stream);
                 Ok(true)
@@ -103,7 +102,6 @@ impl Listener {
         auth: &StreamAuth,
         control: &Control,
     ) -> Result<Vec<HostStream>, ApiError> {
-        let tls = without_tickets(tls);
         let mut streams: Vec<Option<HostStream>> = (0..auth.streams).map(|_| None).collect();
         let accepted = self.accept_until_done(
             control,
@@ -112,7 +110,7 @@ impl Listener {
                 let stream = if auth.plaintext {
                     accept_plain(tcp)?
                 } else {
-                    encrypted(tcp, &tls, &verify, is_cancelled)?
+                    encrypted(tcp, tls, &verify, is_cancelled)?
                 };
                 authenticate_stream(stream, auth, is_cancelled)
             },
@@ -299,15 +297,6 @@ struct PendingHandshake<'scope, T> {
     /// Set if another connection needs the slot.
     evict: Arc<AtomicBool>,
     authenticated: thread::ScopedJoinHandle<'scope, Option<T>>,
-}
-
-/// Disables TLS session tickets: sessions are never resumed, and the source should not be left with unread tickets.
-fn without_tickets(tls: &Arc<ServerConfig>) -> Arc<ServerConfig> {
-    let mut tls = ServerConfig::clone(tls);
-    tls.send_tls13_tickets = 0;
-    // `TlsReceiver` needs the session keys to decrypt records in place.
-    tls.enable_secret_extraction = true;
-    Arc::new(tls)
 }
 
 /// Interrupts a handshake thread's IO when the handshake is cancelled.

@@ -1,7 +1,7 @@
 //! The connections between the two VMMs: [`FramedStream`] sends frames over any [`Stream`], [`connect`] and
 //! [`Listener`] create streams of TCP with mutual TLS.
 //!
-//! The protocol is half-duplex: the source writes a round and then reads one acknowledgement, the target reads and
+//! Pre-copy is half-duplex: the source writes a round and then reads one acknowledgement, the target reads and
 //! answers. So one thread per stream suffices on each side, with blocking calls. Every call blocks for a short interval
 //! only, after which the clock and the monitor (at least the cancel flag) are checked: a connection without progress
 //! for [`IDLE_TIMEOUT`] is lost, and a cancel takes effect within an interval. Progress is not only what a call reads
@@ -17,8 +17,11 @@ mod local;
 mod socket_info;
 mod spare_socket;
 mod tls;
-mod tls_receiver;
+mod tls_handshake;
+mod tls_key;
 mod tls_records;
+mod tls_stream;
+mod wakeup;
 
 use std::io::{self, Read, Write};
 use std::net::{Shutdown, TcpStream};
@@ -34,6 +37,7 @@ pub use local::{LocalListener, connect_local, pass_memory, receive_descriptors};
 pub use socket_info::unacknowledged;
 pub use spare_socket::SpareSocket;
 pub use tls::{HostStream, Socket, connect, connect_on, connect_plain};
+pub(crate) use wakeup::Wakeup;
 
 /// A connection without any traffic for this long counts as lost.
 pub const IDLE_TIMEOUT: Duration = Duration::from_secs(5);
@@ -67,6 +71,10 @@ pub trait Stream: Read + Write + Send {
     }
     /// Ends the connection before the stream is dropped, if possible, so that the peer need not wait for its timeout.
     fn hang_up(&self) {}
+    /// The underlying socket, to wait for its readiness. Without it a post-copy has only one request in flight.
+    fn socket(&self) -> Option<&TcpStream> {
+        None
+    }
 }
 
 impl Stream for TcpStream {
@@ -85,6 +93,10 @@ impl Stream for TcpStream {
 
     fn round_trip(&self) -> Option<Duration> {
         socket_info::round_trip(self.as_fd())
+    }
+
+    fn socket(&self) -> Option<&TcpStream> {
+        Some(self)
     }
 
     fn hang_up(&self) {

@@ -2,7 +2,7 @@
 //! checks the peer's name and limits the time.
 //!
 //! Before its handshake is done a peer is untrusted and might send a byte now and then for ever. So the clock and the
-//! cancel flag are checked before every read of the socket ([`HandshakeSocket`]).
+//! cancel flag are checked before every read of the socket.
 
 use std::io::{self, BufReader, Read, Write};
 use std::net::{SocketAddr, TcpStream};
@@ -15,30 +15,19 @@ use nix::errno::Errno;
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 use nix::sys::socket::SockaddrStorage;
 use rustls::pki_types::{CertificateDer, ServerName};
-use rustls::server::UnbufferedServerConnection;
 use rustls::{ClientConfig, ClientConnection, ServerConfig, StreamOwned};
 
-use super::tls_receiver::TlsReceiver;
+use super::tls_handshake::Handshake;
+use super::tls_stream::TlsStream;
 use super::{IDLE_TIMEOUT, POLL_INTERVAL, PeerTimeout, Stream, failure, is_timeout, socket_info};
 use crate::control::Control;
 
-/// Bytes read from the socket at once: the TLS library asks for a few KiB at a time.
-const READ_BUFFER: usize = 256 << 10;
 /// Read buffer size without TLS, in bytes. Small, so that pages are read directly into their destination.
 const READ_BUFFER_PLAIN: usize = 4 << 10;
-/// Size of the TLS send buffer, in bytes. Fits a job's 256 KiB of pages with their frame, so one write sends them.
-const WRITE_BUFFER: usize = 272 << 10;
 
 /// A TCP socket that is read through a buffer.
 #[derive(Debug)]
 pub struct Socket(BufReader<TcpStream>);
-
-impl Socket {
-    fn new(tcp: TcpStream, buffer: usize) -> io::Result<Self> {
-        prepare(&tcp)?;
-        Ok(Self(BufReader::with_capacity(buffer, tcp)))
-    }
-}
 
 fn prepare(tcp: &TcpStream) -> io::Result<()> {
     tcp.set_nonblocking(false)?;
@@ -67,68 +56,28 @@ impl Write for Socket {
     }
 }
 
-/// A socket during the handshake: the TLS library calls it repeatedly as long as single bytes arrive.
-struct HandshakeSocket<'a> {
-    sock: &'a mut Socket,
-    began: Instant,
-    /// Time limit of the whole handshake: either host may be slow.
-    timeout: PeerTimeout,
-    is_cancelled: &'a dyn Fn() -> bool,
-}
-
-impl HandshakeSocket<'_> {
-    fn has_expired(&self) -> bool {
-        let unanswered_for = || self.sock.0.get_ref().unanswered_for();
-        (self.is_cancelled)() || self.timeout.has_expired(self.began.elapsed(), unanswered_for)
-    }
-
-    fn check(&self) -> io::Result<()> {
-        if self.has_expired() {
-            return Err(io::ErrorKind::TimedOut.into());
-        }
-        Ok(())
-    }
-}
-
-impl Read for HandshakeSocket<'_> {
-    fn read(&mut self, out: &mut [u8]) -> io::Result<usize> {
-        self.check()?;
-        self.sock.read(out)
-    }
-}
-
-impl Write for HandshakeSocket<'_> {
-    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        self.check()?;
-        self.sock.write(bytes)
-    }
-
-    fn write_vectored(&mut self, parts: &[io::IoSlice<'_>]) -> io::Result<usize> {
-        self.check()?;
-        self.sock.write_vectored(parts)
-    }
-
-    fn flush(&mut self) -> io::Result<()> {
-        Ok(())
-    }
-}
-
 /// One end of a connection between two hosts.
 #[derive(Debug)]
 pub enum HostStream {
-    /// The source's end, encrypted.
+    /// The source's end, encrypted by rustls. Kept for compatibility: [`connect`] returns [`HostStream::Source`].
     Client(Box<StreamOwned<ClientConnection, Socket>>),
     /// The target's end, encrypted.
-    Server(Box<TlsReceiver>),
+    Server(Box<TlsStream>),
     /// Either end, not encrypted.
     Plain(Socket),
+    /// The source's end, encrypted.
+    Source(Box<TlsStream>),
 }
 
 impl HostStream {
+    fn plain(tcp: TcpStream) -> Self {
+        Self::Plain(Socket(BufReader::with_capacity(READ_BUFFER_PLAIN, tcp)))
+    }
+
     fn tcp(&self) -> &TcpStream {
         match self {
             Self::Client(stream) => stream.sock.0.get_ref(),
-            Self::Server(stream) => stream.tcp(),
+            Self::Source(stream) | Self::Server(stream) => stream.tcp(),
             Self::Plain(stream) => stream.0.get_ref(),
         }
     }
@@ -137,7 +86,7 @@ impl HostStream {
     pub(super) fn peer_certificates(&self) -> &[CertificateDer<'_>] {
         match self {
             Self::Client(stream) => stream.conn.peer_certificates(),
-            Self::Server(stream) => stream.peer_certificates(),
+            Self::Source(stream) | Self::Server(stream) => stream.peer_certificates(),
             Self::Plain(_) => None,
         }
         .unwrap_or_default()
@@ -148,7 +97,7 @@ impl Read for HostStream {
     fn read(&mut self, out: &mut [u8]) -> io::Result<usize> {
         match self {
             Self::Client(stream) => stream.read(out),
-            Self::Server(stream) => stream.read(out),
+            Self::Source(stream) | Self::Server(stream) => stream.read(out),
             Self::Plain(stream) => stream.read(out),
         }
     }
@@ -158,18 +107,15 @@ impl Write for HostStream {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         match self {
             Self::Client(stream) => stream.write(bytes),
-            Self::Server(stream) => stream.write(bytes),
+            Self::Source(stream) | Self::Server(stream) => stream.write(bytes),
             Self::Plain(stream) => stream.write(bytes),
         }
     }
 
     fn write_vectored(&mut self, parts: &[io::IoSlice<'_>]) -> io::Result<usize> {
         match self {
-            // Bypass `StreamOwned`, which would write only the first buffer.
-            Self::Client(stream) => {
-                rustls::Stream::new(&mut stream.conn, &mut stream.sock).write_vectored(parts)
-            }
-            Self::Server(stream) => stream.write_vectored(parts),
+            Self::Client(stream) => stream.write_vectored(parts),
+            Self::Source(stream) | Self::Server(stream) => stream.write_vectored(parts),
             Self::Plain(stream) => stream.write_vectored(parts),
         }
     }
@@ -177,7 +123,7 @@ impl Write for HostStream {
     fn flush(&mut self) -> io::Result<()> {
         match self {
             Self::Client(stream) => stream.flush(),
-            Self::Server(stream) => stream.flush(),
+            Self::Source(stream) | Self::Server(stream) => stream.flush(),
             Self::Plain(stream) => stream.flush(),
         }
     }
@@ -194,6 +140,10 @@ impl Stream for HostStream {
 
     fn unanswered_for(&self) -> Option<Duration> {
         self.tcp().unanswered_for()
+    }
+
+    fn socket(&self) -> Option<&TcpStream> {
+        Some(self.tcp())
     }
 
     fn hang_up(&self) {
@@ -217,7 +167,7 @@ pub fn connect(
     tls: Arc<ClientConfig>,
     control: &Control,
 ) -> Result<HostStream, ApiError> {
-    encrypt(dial(addr, None, READ_BUFFER)?, addr, server_name, tls, control)
+    encrypt(dial(addr, None)?, addr, server_name, tls, control)
 }
 
 /// Like [`connect`] ([`connect_plain`] without `tls`) on an unconnected `socket`, for a process that cannot create one.
@@ -227,17 +177,15 @@ pub fn connect_on(
     tls: Option<(&str, Arc<ClientConfig>)>,
     control: &Control,
 ) -> Result<HostStream, ApiError> {
+    let tcp = dial(addr, Some(socket))?;
     match tls {
-        None => Ok(HostStream::Plain(dial(addr, Some(socket), READ_BUFFER_PLAIN)?)),
-        Some((server_name, tls)) => {
-            let sock = dial(addr, Some(socket), READ_BUFFER)?;
-            encrypt(sock, addr, server_name, tls, control)
-        }
+        None => Ok(HostStream::plain(tcp)),
+        Some((server_name, tls)) => encrypt(tcp, addr, server_name, tls, control),
     }
 }
 
 fn encrypt(
-    sock: Socket,
+    tcp: TcpStream,
     addr: SocketAddr,
     server_name: &str,
     tls: Arc<ClientConfig>,
@@ -251,37 +199,39 @@ fn encrypt(
         )
         .field("target_host")
     })?;
-    let conn = ClientConnection::new(tls, name).map_err(|error| unusable(&error))?;
-    let mut stream = Box::new(StreamOwned::new(conn, sock));
-    stream.conn.set_buffer_limit(Some(WRITE_BUFFER));
-    let is_cancelled = || control.is_cancelled();
-    let StreamOwned { conn, sock } = &mut *stream;
-    handshake(
-        conn,
-        sock,
-        PeerTimeout::new(IDLE_TIMEOUT),
-        &context,
-        &is_cancelled,
-    )?;
-    Ok(HostStream::Client(stream))
+    let began = Instant::now();
+    let stop_reason = |tcp: &TcpStream| {
+        if control.is_cancelled() {
+            return Some(ApiError::new(Code::Cancelled, "the migration was cancelled"));
+        }
+        // The limit is for the whole handshake, and either host may be slow.
+        let elapsed = began.elapsed();
+        let has_expired = PeerTimeout::new(IDLE_TIMEOUT).has_expired(elapsed, || tcp.unanswered_for());
+        has_expired.then(|| {
+            let message = format!("{context}: no handshake within {} ms", elapsed.as_millis());
+            ApiError::new(Code::LinkLost, message)
+        })
+    };
+    let handshake = Handshake::client(tls, name).map_err(|error| unusable(&error))?;
+    complete(handshake, tcp, &context, &stop_reason).map(HostStream::Source)
 }
 
 /// Connects to a target VMM without TLS: for a page stream, which presents a token from the authenticated control
 /// channel.
 pub fn connect_plain(addr: SocketAddr) -> Result<HostStream, ApiError> {
-    Ok(HostStream::Plain(dial(addr, None, READ_BUFFER_PLAIN)?))
+    dial(addr, None).map(HostStream::plain)
 }
 
 fn context(addr: SocketAddr) -> String {
     format!("cannot reach the target VMM at {addr}")
 }
 
-fn dial(addr: SocketAddr, socket: Option<OwnedFd>, buffer: usize) -> Result<Socket, ApiError> {
+fn dial(addr: SocketAddr, socket: Option<OwnedFd>) -> Result<TcpStream, ApiError> {
     let tcp = match socket {
         None => TcpStream::connect_timeout(&addr, IDLE_TIMEOUT),
         Some(socket) => connect_socket(socket, addr, IDLE_TIMEOUT),
     };
-    tcp.and_then(|tcp| Socket::new(tcp, buffer))
+    tcp.and_then(|tcp| prepare(&tcp).map(|()| tcp))
         .map_err(|error| failure(&context(addr), &error))
 }
 
@@ -323,56 +273,34 @@ pub(super) fn accept_tls(
 ) -> Result<HostStream, ApiError> {
     let context = "the handshake failed";
     prepare(&tcp).map_err(|error| failure(context, &error))?;
-    let conn = UnbufferedServerConnection::new(Arc::clone(tls)).map_err(|error| unusable(&error))?;
-    let mut receiver = Box::new(TlsReceiver::new(conn, tcp));
-    while receiver.is_handshaking() {
-        let result = receiver.handshake_step();
-        let should_retry = result.as_ref().map_or_else(is_timeout, |()| true);
-        match result {
-            Err(error) if !should_retry => return Err(failure(context, &error)),
-            _ if is_cancelled() => return Err(ApiError::new(Code::Cancelled, "the handshake was abandoned")),
-            _ => {}
-        }
-    }
-    Ok(HostStream::Server(receiver))
+    let abandoned = || ApiError::new(Code::Cancelled, "the handshake was abandoned");
+    let handshake = Handshake::server(tls).map_err(|error| unusable(&error))?;
+    complete(handshake, tcp, context, &|_| is_cancelled().then(abandoned)).map(HostStream::Server)
 }
 
 /// The target's end of a connection without TLS.
 pub(super) fn accept_plain(tcp: TcpStream) -> Result<HostStream, ApiError> {
-    let sock = Socket::new(tcp, READ_BUFFER_PLAIN);
-    let sock = sock.map_err(|error| failure("cannot configure the connection", &error))?;
-    Ok(HostStream::Plain(sock))
+    prepare(&tcp).map_err(|error| failure("cannot configure the connection", &error))?;
+    Ok(HostStream::plain(tcp))
 }
 
-fn handshake(
-    conn: &mut ClientConnection,
-    sock: &mut Socket,
-    timeout: PeerTimeout,
+/// Runs a handshake until it completes, fails, or `stop_reason` returns an error.
+fn complete(
+    handshake: Handshake,
+    tcp: TcpStream,
     context: &str,
-    is_cancelled: &dyn Fn() -> bool,
-) -> Result<(), ApiError> {
-    let mut handshake_socket = HandshakeSocket {
-        sock,
-        began: Instant::now(),
-        timeout,
-        is_cancelled,
-    };
-    while conn.is_handshaking() || conn.wants_write() {
-        match conn.complete_io(&mut handshake_socket) {
-            Ok(_) => {}
-            Err(error) if !is_timeout(&error) => return Err(failure(context, &error)),
-            Err(_) if is_cancelled() => {
-                return Err(ApiError::new(Code::Cancelled, "the migration was cancelled"));
-            }
-            Err(_) if handshake_socket.has_expired() => {
-                let message = format!(
-                    "{context}: no handshake within {} ms",
-                    handshake_socket.began.elapsed().as_millis()
-                );
-                return Err(ApiError::new(Code::LinkLost, message));
-            }
-            Err(_) => {}
+    stop_reason: &dyn Fn(&TcpStream) -> Option<ApiError>,
+) -> Result<Box<TlsStream>, ApiError> {
+    let mut stream = Box::new(TlsStream::new(handshake, tcp));
+    while stream.is_handshaking() {
+        if let Err(error) = stream.handshake_step()
+            && !is_timeout(&error)
+        {
+            return Err(failure(context, &error));
+        }
+        if let Some(error) = stop_reason(stream.tcp()) {
+            return Err(error);
         }
     }
-    Ok(())
+    Ok(stream)
 }

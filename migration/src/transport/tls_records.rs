@@ -1,24 +1,17 @@
 //! The records of an established TLS 1.3 connection (RFC 8446, section 5), without IO.
 //!
-//! rustls copies each record after it has decrypted it. Its interface for kernel TLS hands the connection over instead, so
-//! this module can call the library's ciphers on the buffer itself. Keys, nonces, padding and authentication stay the
-//! library's. This module finds the records' boundaries, counts them, and handles key updates and alerts.
+//! rustls hands the connection over through its interface for kernel TLS, and still derives all keys. This module handles
+//! key updates and alerts.
 
-use rustls::crypto::cipher::{
-    AeadKey, InboundOpaqueMessage, Iv, MessageDecrypter, MessageEncrypter, OutboundPlainMessage,
-};
+use rustls::client::ClientConnectionData;
 use rustls::kernel::KernelConnection;
-use rustls::server::{ServerConnectionData, UnbufferedServerConnection};
-use rustls::{
-    AlertDescription, ConnectionTrafficSecrets, ContentType, Error, InvalidMessage, ProtocolVersion,
-    Tls13CipherSuite,
-};
+use rustls::server::ServerConnectionData;
+use rustls::{AlertDescription, ContentType, Error, ExtractedSecrets, InvalidMessage};
 
-const HEADER_BYTES: usize = 5;
-/// Maximum plaintext size of a record, in bytes.
-pub(super) const PLAIN_BYTES_MAX: usize = 1 << 14;
-/// Maximum size of a record without its header, in bytes.
-const PAYLOAD_BYTES_MAX: usize = PLAIN_BYTES_MAX + 256;
+use super::tls_key::{Record, TrafficKey};
+
+/// The type of the handshake message `NewSessionTicket` (section 4.6.1).
+const SESSION_TICKET: u8 = 4;
 /// The handshake message `KeyUpdate`, without and with the request to answer it (section 4.6.3).
 const KEY_UPDATE: [u8; 5] = [24, 0, 0, 1, 0];
 const KEY_UPDATE_REQUEST: [u8; 5] = [24, 0, 0, 1, 1];
@@ -28,92 +21,80 @@ const FATAL: u8 = 2;
 const EMPTY_RECORDS_MAX: u32 = 32;
 
 /// The content of a record.
-pub(super) enum Content<'a> {
-    /// Application data; empty for a key update.
-    Data(&'a [u8]),
+pub(super) enum Content {
+    /// This many bytes of application data; none for a handshake message.
+    Data(usize),
     /// The peer has closed its side.
     Closed,
 }
 
-/// The server's record layer state for sending and receiving.
+/// The part of rustls that derives the next keys.
+pub(super) enum KeySchedule {
+    Client(KernelConnection<ClientConnectionData>),
+    Server(KernelConnection<ServerConnectionData>),
+}
+
+/// One end's record layer state for sending and receiving.
 pub(super) struct Records {
-    secrets: KernelConnection<ServerConnectionData>,
-    suite: &'static Tls13CipherSuite,
-    decrypter: Box<dyn MessageDecrypter>,
-    received: u64,
-    encrypter: Box<dyn MessageEncrypter>,
-    sent: u64,
+    schedule: KeySchedule,
+    receive_key: TrafficKey,
+    send_key: TrafficKey,
     /// Sequence number of the last record sent with one key. That record is the key update.
     sent_max: u64,
     empty_records: u32,
 }
 
-fn key_and_iv(secrets: ConnectionTrafficSecrets) -> Result<(AeadKey, Iv), Error> {
-    match secrets {
-        ConnectionTrafficSecrets::Aes128Gcm { key, iv }
-        | ConnectionTrafficSecrets::Aes256Gcm { key, iv }
-        | ConnectionTrafficSecrets::Chacha20Poly1305 { key, iv } => Ok((key, iv)),
-        _ => Err(Error::General("the cipher is not supported".to_owned())),
+/// Whether `messages` consists of whole session tickets.
+fn are_tickets(mut messages: &[u8]) -> bool {
+    while let [SESSION_TICKET, 0, high, low, rest @ ..] = messages {
+        match rest.get(usize::from(u16::from_be_bytes([*high, *low]))..) {
+            Some([]) => return true,
+            Some(next) => messages = next,
+            None => break,
+        }
     }
+    false
 }
 
 impl Records {
-    /// Takes over a connection whose handshake is complete. Its configuration must allow the extraction of secrets.
-    pub fn new(connection: UnbufferedServerConnection) -> Result<Self, Error> {
-        let (extracted, secrets) = connection.dangerous_into_kernel_connection()?;
-        let suite = secrets.negotiated_cipher_suite().tls13();
+    /// Takes over a connection whose handshake is complete.
+    pub fn new(secrets: ExtractedSecrets, schedule: KeySchedule) -> Result<Self, Error> {
+        let suite = match &schedule {
+            KeySchedule::Client(schedule) => schedule.negotiated_cipher_suite().tls13(),
+            KeySchedule::Server(schedule) => schedule.negotiated_cipher_suite().tls13(),
+        };
         let suite = suite.ok_or_else(|| Error::General("a migration requires TLS 1.3".to_owned()))?;
-        let ((received, rx), (sent, tx)) = (extracted.rx, extracted.tx);
-        let ((rx_key, rx_iv), (tx_key, tx_iv)) = (key_and_iv(rx)?, key_and_iv(tx)?);
         Ok(Self {
-            secrets,
-            suite,
-            decrypter: suite.aead_alg.decrypter(rx_key, rx_iv),
-            received,
-            encrypter: suite.aead_alg.encrypter(tx_key, tx_iv),
-            sent,
+            schedule,
+            receive_key: TrafficKey::new(secrets.rx)?,
+            send_key: TrafficKey::new(secrets.tx)?,
             sent_max: suite.common.confidentiality_limit - 1,
             empty_records: 0,
         })
     }
 
-    /// Decrypts the record at the front of `input` in place, if it is complete. Returns its length and its content. An
-    /// answer for the peer is added to `output`. After an error only [`Records::alert`] may be called.
-    pub fn open<'a>(
+    /// Decrypts `record` into `plain`, as [`TrafficKey::open`] does. An answer for the peer is added to `output`. After an
+    /// error only [`Records::alert`] may be called.
+    pub fn open(
         &mut self,
-        input: &'a mut [u8],
+        record: Record<'_>,
+        plain: &mut [u8],
         output: &mut Vec<u8>,
-    ) -> Result<Option<(usize, Content<'a>)>, Error> {
-        let Some((&mut [kind, major, minor, high, low], rest)) =
-            input.split_first_chunk_mut::<HEADER_BYTES>()
-        else {
-            return Ok(None);
-        };
-        // Check the header explicitly: the cipher authenticates these constants, not the received header bytes.
-        let (outer, version) = (ContentType::ApplicationData, ProtocolVersion::TLSv1_2);
-        if kind != u8::from(outer) || [major, minor] != version.to_array() {
-            return Err(InvalidMessage::InvalidContentType.into());
-        }
-        let length = usize::from(u16::from_be_bytes([high, low]));
-        if length > PAYLOAD_BYTES_MAX {
-            return Err(Error::PeerSentOversizedRecord);
-        }
-        let Some(payload) = rest.get_mut(..length) else {
-            return Ok(None);
-        };
-        let record = InboundOpaqueMessage::new(outer, version, payload);
-        let plain = self.decrypter.decrypt(record, self.received)?;
-        self.received = self.received.checked_add(1).ok_or(Error::DecryptError)?;
-        let content = match (plain.typ, plain.payload) {
-            (ContentType::ApplicationData, data) => Content::Data(data),
+    ) -> Result<Content, Error> {
+        let is_client = matches!(self.schedule, KeySchedule::Client(_));
+        let content = match self.receive_key.open(record, plain)? {
+            (ContentType::ApplicationData, data) => Content::Data(data.len()),
+            // Sessions are never resumed.
+            (ContentType::Handshake, messages) if is_client && are_tickets(messages) => Content::Data(0),
             (ContentType::Handshake, message) if message == KEY_UPDATE || message == KEY_UPDATE_REQUEST => {
-                let (received, secrets) = self.secrets.update_rx_secret()?;
-                let (key, iv) = key_and_iv(secrets)?;
-                (self.received, self.decrypter) = (received, self.suite.aead_alg.decrypter(key, iv));
+                self.receive_key = TrafficKey::new(match &mut self.schedule {
+                    KeySchedule::Client(schedule) => schedule.update_rx_secret()?,
+                    KeySchedule::Server(schedule) => schedule.update_rx_secret()?,
+                })?;
                 if message == KEY_UPDATE_REQUEST {
                     self.update_own_key(output)?;
                 }
-                Content::Data(&[])
+                Content::Data(0)
             }
             (ContentType::Alert, &[_, description]) => match AlertDescription::from(description) {
                 AlertDescription::CloseNotify => Content::Closed,
@@ -122,21 +103,21 @@ impl Records {
             _ => return Err(InvalidMessage::UnexpectedMessage("after the handshake").into()),
         };
         self.empty_records = match content {
-            Content::Data([]) => self.empty_records + 1,
+            Content::Data(0) => self.empty_records + 1,
             _ => 0,
         };
         if self.empty_records > EMPTY_RECORDS_MAX {
             return Err(InvalidMessage::InvalidEmptyPayload.into());
         }
-        Ok(Some((HEADER_BYTES + length, content)))
+        Ok(content)
     }
 
-    /// Adds a record with `data`, at most [`PLAIN_BYTES_MAX`], to `output`.
+    /// Adds a record with `data` to `output`, as [`TrafficKey::seal`] does. An error ends the connection.
     pub fn seal(&mut self, data: &[u8], output: &mut Vec<u8>) -> Result<(), Error> {
-        if self.sent >= self.sent_max {
+        if self.send_key.records() >= self.sent_max {
             self.update_own_key(output)?;
         }
-        self.push(ContentType::ApplicationData, data, output)
+        self.send_key.seal(ContentType::ApplicationData, data, output)
     }
 
     /// Adds the alert for an error of [`Records::open`] to `output`, unless the peer has sent one itself.
@@ -148,26 +129,17 @@ impl Records {
             _ => AlertDescription::UnexpectedMessage,
         };
         // Ignore errors, because the connection has already failed.
-        let _ = self.push(ContentType::Alert, &[FATAL, description.into()], output);
+        let _ = self
+            .send_key
+            .seal(ContentType::Alert, &[FATAL, description.into()], output);
     }
 
     fn update_own_key(&mut self, output: &mut Vec<u8>) -> Result<(), Error> {
-        self.push(ContentType::Handshake, &KEY_UPDATE, output)?;
-        let (sent, secrets) = self.secrets.update_tx_secret()?;
-        let (key, iv) = key_and_iv(secrets)?;
-        (self.sent, self.encrypter) = (sent, self.suite.aead_alg.encrypter(key, iv));
-        Ok(())
-    }
-
-    fn push(&mut self, typ: ContentType, payload: &[u8], output: &mut Vec<u8>) -> Result<(), Error> {
-        let plain = OutboundPlainMessage {
-            typ,
-            version: ProtocolVersion::TLSv1_2,
-            payload: payload.into(),
-        };
-        let number = self.sent;
-        self.sent = number.checked_add(1).ok_or(Error::EncryptError)?;
-        output.extend(self.encrypter.encrypt(plain, number)?.encode());
+        self.send_key.seal(ContentType::Handshake, &KEY_UPDATE, output)?;
+        self.send_key = TrafficKey::new(match &mut self.schedule {
+            KeySchedule::Client(schedule) => schedule.update_tx_secret()?,
+            KeySchedule::Server(schedule) => schedule.update_tx_secret()?,
+        })?;
         Ok(())
     }
 
@@ -175,5 +147,17 @@ impl Records {
     #[cfg(test)]
     pub fn limit_records_per_key(&mut self, records: u64) {
         self.sent_max = records;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_whole_tickets_are_ignored() {
+        let messages = [&[4, 0, 0, 2, 9, 9, 4, 0, 0, 1, 9][..], &KEY_UPDATE].concat();
+        let ignored = (0..=messages.len()).filter(|length| are_tickets(&messages[..*length]));
+        assert_eq!(Vec::from_iter(ignored), [6, 11]);
     }
 }
