@@ -1,11 +1,14 @@
 //! Zero page detection.
 
-/// Bytes compared before the first early exit; a multiple of the length of every vector register.
+/// Bytes compared between early exits; a multiple of the length of every vector register.
 const STRIDE: usize = 256;
 
-/// Whether every byte is zero. The inner loop has no branch, so that the compiler vectorises it; most pages that are
-/// not zero are detected in their first stride.
+/// Whether every byte is zero. The inner loop has no branch, so that the compiler vectorises it.
 pub fn is_zero(bytes: &[u8]) -> bool {
+    // Most pages with content end here, after one cache miss instead of a stride's four.
+    if bytes.first_chunk().is_some_and(|first| *first != [0; 16]) {
+        return false;
+    }
     let strides = bytes.chunks_exact(STRIDE);
     strides.remainder().iter().all(|byte| *byte == 0)
         && strides
