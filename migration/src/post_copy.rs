@@ -15,6 +15,9 @@
 //!        ◀───────────────────────────────────────────── Complete             the source ends
 //! ```
 //!
+//! The target does not wait for an answer before its next request. Faulting pages have requests of their own, which go
+//! first. Their neighbours follow as far as the window allows (see `window`).
+//!
 //! Without the feature `EARLY_DISCARD` the whole set comes after the pause, in `Missing` frames.
 //!
 //! A page of the missing set is first *missing*, then *requested*, and leaves the set when it is placed. It is placed
@@ -40,7 +43,10 @@
 //!
 //! Only the target's set of missing pages counts from then on, so it does not matter which pages were in flight.
 
+mod window;
+
 use std::collections::{BTreeMap, VecDeque};
+use std::ops::Range;
 use std::time::Duration;
 
 use drover_proto::v1::PostCopyReceipt;
@@ -49,11 +55,12 @@ use drover_proto::{ApiError, Code};
 use crate::codec::{BATCH_PAGES, MISSING_BYTES_MAX, Missing, Runs, bad_frame};
 use crate::pages::{PageSet, Run, is_empty, push_run};
 use crate::received::Received;
+use window::Window;
 
 /// Number of pages per background job. Kept small, so that a rate limit or a slow network does not delay the pages
 /// around the next fault.
 pub const PUSH_PAGES: u64 = 64;
-/// The target sends a request at least this often, if only as a keepalive.
+/// The target sends a request at least this often, if only as a keepalive, unless it waits for an answer.
 pub const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(1);
 /// Factor for the idle timeout during post-copy, because a lost connection may cost the VM.
 pub const TIMEOUT_FACTOR: u32 = 6;
@@ -62,6 +69,19 @@ pub const TIMEOUT_FACTOR: u32 = 6;
 pub const RECONNECT_TIMEOUT: Duration = Duration::from_secs(15 * 60);
 
 const WORDS_MAX: usize = MISSING_BYTES_MAX / size_of::<u64>();
+/// Maximum number of requests in flight. Half of them are reserved for faulting pages.
+const REQUESTS_MAX: usize = 128;
+/// Maximum size of a request for pages that no thread waits for, because none is placed until all have arrived. At least
+/// one word of a page set.
+const PREFETCH_PAGES: usize = 64;
+/// Size of the aligned block that is fetched around every fault. Small, because requests bypass the bandwidth cap.
+const BLOCK_PAGES: u64 = 8;
+/// Maximum number of pages that are fetched beyond that block.
+const READAHEAD_PAGES: u64 = 64;
+/// Maximum number of ranges of neighbours that wait for room in the window. Older ones are dropped.
+const NEIGHBOUR_RANGES_MAX: usize = 64;
+/// The smallest window once the page streams have ended, 1 MiB. The VM depends on two hosts until the rest has arrived.
+const REST_PAGES_MIN: usize = 256;
 
 /// A VM that can run before all its pages are there. `place_pages` and `place_zeros` are called from several threads
 /// at the same time.
@@ -267,9 +287,13 @@ pub struct MissingPages {
     missing: PageSet,
     left: u64,
     requested: PageSet,
+    /// Faulting pages whose request is not sent yet.
     queue: VecDeque<u64>,
-    /// Position for requesting the remaining pages once the page streams have ended.
-    cursor: usize,
+    /// Pages around recent faults, the newest first.
+    neighbours: VecDeque<Range<u64>>,
+    /// Position for requesting the remaining pages once the page streams have ended; `None` when all are requested.
+    cursor: Option<usize>,
+    window: Window,
     requested_at: Duration,
     waiting: BTreeMap<u64, Duration>,
     faults: u64,
@@ -289,7 +313,9 @@ impl MissingPages {
             missing,
             left,
             queue: VecDeque::new(),
-            cursor: 0,
+            neighbours: VecDeque::new(),
+            cursor: Some(0),
+            window: Window::default(),
             requested_at: now,
             waiting: BTreeMap::new(),
             faults: 0,
@@ -315,7 +341,8 @@ impl MissingPages {
             words: vec![0; self.missing.words.len()],
         };
         self.queue.clear();
-        self.cursor = 0;
+        self.cursor = Some(0);
+        self.window = Window::default();
         let awaited: Vec<u64> = self.waiting.keys().copied().collect();
         awaited.into_iter().for_each(|page| self.request(page));
     }
@@ -343,34 +370,102 @@ impl MissingPages {
         FaultAction::Wait
     }
 
+    /// Queues the neighbours of the faulting `page`: its block, and one further page for each requested page shortly
+    /// before it. So the readahead doubles while the guest goes through its memory in order.
+    pub(crate) fn prefetch_around(&mut self, page: u64) {
+        let block = page - page % BLOCK_PAGES;
+        let before = block.saturating_sub(READAHEAD_PAGES)..block;
+        let readahead = before.filter(|page| self.requested.contains(*page)).count() as u64;
+        self.neighbours.push_front(block..page);
+        self.neighbours
+            .push_front(page + 1..block + BLOCK_PAGES + readahead);
+        self.neighbours.truncate(NEIGHBOUR_RANGES_MAX);
+    }
+
     fn request(&mut self, page: u64) {
-        if !self.requested.contains(page) {
-            self.requested.insert(Run {
-                first: page,
-                count: 1,
-            });
+        if self.mark_requested(page) {
             self.queue.push_back(page);
         }
     }
 
+    /// Marks `page` as requested. Returns false if it is not missing, or was requested before.
+    fn mark_requested(&mut self, page: u64) -> bool {
+        let run = Run {
+            first: page,
+            count: 1,
+        };
+        self.missing.contains(page) && self.requested.insert_counting(run) == 1
+    }
+
     /// The pages to request now, ascending; an empty request is a keepalive. `streams_finished`: nothing more arrives
-    /// on the page streams.
+    /// on the page streams. The request is in flight until [`Self::on_answer`].
     pub fn next_request(&mut self, now: Duration, streams_finished: bool) -> Option<Vec<u64>> {
-        if streams_finished && self.queue.is_empty() {
-            let rest = self.missing.next_pages(&mut self.cursor, BATCH_PAGES);
-            rest.into_iter().for_each(|page| self.request(page));
+        if self.window.requests() >= REQUESTS_MAX {
+            return None;
         }
-        let keepalive_due = now.saturating_sub(self.requested_at) >= KEEPALIVE_INTERVAL;
+        // Some pages may have arrived by the background transfer meanwhile.
+        self.queue.retain(|page| self.missing.contains(*page));
         let count = self.queue.len().min(BATCH_PAGES);
-        if count == 0 && !keepalive_due {
+        let mut pages: Vec<u64> = self.queue.drain(..count).collect();
+        if pages.is_empty() && self.window.requests() < REQUESTS_MAX / 2 {
+            let room = self
+                .window
+                .room(if streams_finished { REST_PAGES_MIN } else { 0 });
+            pages = self.take_neighbours(room.min(PREFETCH_PAGES));
+            if pages.is_empty() && streams_finished && room >= PREFETCH_PAGES {
+                pages = self.take_rest();
+            }
+        }
+        let keepalive_due =
+            !self.awaits_answer() && now.saturating_sub(self.requested_at) >= KEEPALIVE_INTERVAL;
+        if pages.is_empty() && !keepalive_due {
             return None;
         }
         self.requested_at = now;
-        let mut pages: Vec<u64> = self.queue.drain(..count).collect();
-        // Some pages may have arrived by the background transfer meanwhile.
-        pages.retain(|page| self.missing.contains(*page));
+        self.window.on_request(now, pages.len());
         pages.sort_unstable();
-        (keepalive_due || !pages.is_empty()).then_some(pages)
+        Some(pages)
+    }
+
+    fn take_neighbours(&mut self, max: usize) -> Vec<u64> {
+        let mut pages = Vec::new();
+        while pages.len() < max
+            && let Some(range) = self.neighbours.front_mut()
+        {
+            if let Some(page) = range.next() {
+                pages.extend(self.mark_requested(page).then_some(page));
+            } else {
+                self.neighbours.pop_front();
+            }
+        }
+        pages
+    }
+
+    fn take_rest(&mut self) -> Vec<u64> {
+        let mut pages = Vec::new();
+        while pages.is_empty()
+            && let Some(mut cursor) = self.cursor
+        {
+            pages = self.missing.next_pages(&mut cursor, PREFETCH_PAGES);
+            pages.retain(|page| self.mark_requested(*page));
+            self.cursor = (cursor != 0).then_some(cursor);
+        }
+        pages
+    }
+
+    /// Whether a request is in flight.
+    pub fn awaits_answer(&self) -> bool {
+        self.window.requests() > 0
+    }
+
+    /// Counts pages that have arrived with content on the control channel.
+    pub fn on_content(&mut self, pages: u64) {
+        self.window.on_content(pages);
+    }
+
+    /// Handles a `PageAnswer`, which ends the oldest request in flight.
+    pub fn on_answer(&mut self, now: Duration) {
+        self.window.on_answer(now);
     }
 
     /// Rejects `runs` if they contain a page that was never declared missing.
@@ -466,6 +561,22 @@ mod tests {
             let fault = missing_runs(&Missing { first, bitmap }, PAGES).unwrap_err();
             assert_eq!(fault.code, Code::BadFrame);
         }
+    }
+
+    #[test]
+    fn requests_in_flight_are_bounded() {
+        let now = Duration::ZERO;
+        let mut pages = MissingPages::new(now, PageSet::full(200));
+        let sent = (0..200).filter_map(|page| {
+            pages.fault(now, page);
+            pages.next_request(now, false)
+        });
+        assert_eq!(sent.count(), REQUESTS_MAX);
+        pages.on_answer(now);
+        assert_eq!(
+            pages.next_request(now, false),
+            Some((REQUESTS_MAX as u64..200).collect())
+        );
     }
 
     #[test]

@@ -151,7 +151,8 @@ pub struct Missing {
 /// Longest bitmap of a [`Missing`]: 256 MiB of guest memory.
 pub const MISSING_BYTES_MAX: usize = 8 << 10;
 
-/// Post-copy: the target asks for pages that its guest waits for. An empty request is a keepalive.
+/// Post-copy: the target asks for missing pages. An empty request is a keepalive. The source answers requests in
+/// order, so several may be in flight.
 #[derive(Clone, PartialEq, Eq, prost::Message)]
 pub struct PageRequest {
     /// Page numbers in ascending order, at most [`super::BATCH_PAGES`].
@@ -159,7 +160,7 @@ pub struct PageRequest {
     pub pages: Vec<u64>,
 }
 
-/// Post-copy: all pages of the last request have been sent.
+/// Post-copy: all pages of the oldest unanswered request have been sent.
 #[derive(Clone, Copy, PartialEq, Eq, prost::Message)]
 pub struct PageAnswer {}
 
@@ -346,7 +347,7 @@ pub enum Message {
     Missing(Missing),
     /// Source: more pages that the target is missing, and discards at once.
     Discard(Missing),
-    /// Target: pages that its guest waits for.
+    /// Target: asks for missing pages.
     PageRequest(PageRequest),
     /// Source: the requested pages have been sent.
     PageAnswer(PageAnswer),

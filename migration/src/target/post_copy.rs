@@ -8,6 +8,9 @@
 //!
 //! The thread of the control channel takes no lock but the protocol's, and never waits for another thread, because
 //! any other thread may be waiting for a page that only it can place.
+//!
+//! The source reads no request while it sends an answer. So while an answer is due, this thread sends a request only if
+//! the socket has room for it, and otherwise reads: the two sides never both wait to write.
 
 use std::sync::atomic::Ordering;
 use std::sync::{MutexGuard, PoisonError};
@@ -19,15 +22,16 @@ use super::events::{Action, Event, ReadyVm};
 use super::protocol::TargetProtocol;
 use super::streams::PageReceivers;
 use super::{Driver, FaultAction, PageSet};
-use crate::codec::{Frame, Message, PageRequest, Runs};
+use crate::codec::{Message, PageRequest, Runs};
 use crate::pages::PAGE_SIZE;
-use crate::post_copy::{PostCopyVm, TIMEOUT_FACTOR};
+use crate::post_copy::{MissingPages, PostCopyVm, TIMEOUT_FACTOR};
 use crate::stream_auth::StreamAuth;
-use crate::transport::{POLL_INTERVAL, Stream, StreamError};
+use crate::transport::{POLL_INTERVAL, Stream, StreamError, Wakeup};
 
 /// The next step of the control channel's thread.
-enum Step {
+enum Step<'a> {
     Request(PageRequest),
+    Receive(&'a Wakeup),
     Restored(Result<(), ApiError>),
     Reconnected,
     Execute(Vec<Action<'static>>),
@@ -42,10 +46,17 @@ where
     /// Discards the missing pages, and starts the thread that handles faults on them.
     pub(super) fn register_missing(&mut self, missing: &PageSet) -> Result<(), ApiError> {
         let streams = self.streams;
+        let wakeup = Wakeup::new().map_err(|error| {
+            ApiError::new(
+                Code::Internal,
+                format!("cannot create an eventfd for post-copy: {error}"),
+            )
+        })?;
+        let wakeup = streams.wakeup.get_or_init(|| wakeup);
         streams.post_copy()?.register_missing(missing)?;
         let thread = Builder::new().name("faults".to_owned());
         thread
-            .spawn_scoped(self.scope, move || streams.handle_faults())
+            .spawn_scoped(self.scope, move || streams.handle_faults(wakeup))
             .map(drop)
             .map_err(thread_failed)
     }
@@ -92,10 +103,11 @@ where
 
     /// Runs the post-copy from the arrival of the state until it completes or fails.
     pub(super) fn run_post_copy(&mut self) -> Result<ReadyVm, ApiError> {
-        let mut buffer = Vec::new();
+        let (streams, mut buffer) = (self.streams, Vec::new());
         loop {
-            let result = match self.streams.next_step() {
-                Step::Request(request) => self.request_pages(request, &mut buffer),
+            let result = match streams.next_step(self.control_channel.is_writable()) {
+                Step::Request(request) => self.execute_all(vec![Action::Send(Message::PageRequest(request))]),
+                Step::Receive(wakeup) => self.receive_answer(&mut buffer, wakeup),
                 Step::Restored(Ok(())) => self.handle_event(Event::Restored),
                 Step::Restored(Err(fault)) => self.handle_event(Event::VmFailed(fault)),
                 Step::Reconnected => self.replace_control_channel(),
@@ -116,29 +128,14 @@ where
         self.execute_all(actions)
     }
 
-    /// Requests pages and handles frames until all of them have arrived.
-    fn request_pages(
-        &mut self,
-        request: PageRequest,
-        buffer: &mut Vec<u8>,
-    ) -> Option<Result<ReadyVm, ApiError>> {
-        if let Err(error) = self.control_channel.send(&Message::PageRequest(request)) {
-            let event = self.on_stream_error(error);
-            return self.handle_event(event);
-        }
-        loop {
-            let (event, last) = match self.control_channel.receive(buffer) {
-                Ok((frame, bytes)) => {
-                    let last = matches!(frame, Frame::Message(Message::PageAnswer(_)));
-                    (Event::Received(frame, bytes), last)
-                }
-                Err(error) => (self.on_stream_error(error), true),
-            };
-            let ended = self.handle_event(event);
-            if ended.is_some() || last {
-                return ended;
-            }
-        }
+    /// Handles the next frame of an answer, unless a page fault comes first.
+    fn receive_answer(&mut self, buffer: &mut Vec<u8>, wakeup: &Wakeup) -> Option<Result<ReadyVm, ApiError>> {
+        let event = match self.control_channel.receive_or_wake(buffer, wakeup) {
+            Ok(None) => return None,
+            Ok(Some((frame, bytes))) => Event::Received(frame, bytes),
+            Err(error) => self.on_stream_error(error),
+        };
+        self.handle_event(event)
     }
 }
 
@@ -215,7 +212,7 @@ impl PageReceivers<'_> {
         self.changed.notify_all();
     }
 
-    fn handle_faults(&self) {
+    fn handle_faults(&self, wakeup: &Wakeup) {
         let read = || -> Result<(), ApiError> {
             let (vm, mut pages) = (self.post_copy()?, Vec::new());
             while !self.is_closed() {
@@ -224,7 +221,10 @@ impl PageReceivers<'_> {
                     let action = self.protocol().fault(self.origin.elapsed(), page);
                     match action {
                         FaultAction::Zero => vm.place_zeros(page, 1)?,
-                        FaultAction::Wait => self.changed.notify_all(),
+                        FaultAction::Wait => {
+                            self.changed.notify_all();
+                            wakeup.wake();
+                        }
                     }
                 }
             }
@@ -235,7 +235,7 @@ impl PageReceivers<'_> {
         }
     }
 
-    fn next_step(&self) -> Step {
+    fn next_step(&self, is_writable: bool) -> Step<'_> {
         let mut protocol = self.protocol();
         loop {
             if let Some(error) = self.stop_reason() {
@@ -259,8 +259,14 @@ impl PageReceivers<'_> {
             if let Some(actions) = protocol.check_link(now, self.control.has_source_ended()) {
                 return Step::Execute(actions);
             }
-            if let Some(request) = protocol.next_request(now) {
+            let awaits_answer = protocol.missing_pages().is_some_and(MissingPages::awaits_answer);
+            if (is_writable || !awaits_answer)
+                && let Some(request) = protocol.next_request(now)
+            {
                 return Step::Request(request);
+            }
+            if awaits_answer && let Some(wakeup) = self.wakeup.get() {
+                return Step::Receive(wakeup);
             }
             let waited = self.changed.wait_timeout(protocol, POLL_INTERVAL);
             protocol = waited.unwrap_or_else(PoisonError::into_inner).0;

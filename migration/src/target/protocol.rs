@@ -230,12 +230,18 @@ impl TargetProtocol {
             (State::Receiving, Frame::Message(Message::Discard(pages))) => self.discard(now, &pages),
             (State::Receiving, Frame::Message(Message::RoundEnd(end))) => self.end_round(now, end),
             (State::Restoring | State::PostCopy, frame @ (Frame::Pages(_) | Frame::Zeros(_))) => {
+                if let (Frame::Pages(pages), Some(missing_pages)) = (&frame, &mut self.missing_pages) {
+                    missing_pages.on_content(pages.runs.pages());
+                }
                 self.on_missing_pages(frame)
             }
             (State::Restoring | State::PostCopy, Frame::Message(Message::PageAnswer(_)))
                 if self.missing_pages.is_some() =>
             {
                 self.link.on_answer();
+                if let Some(missing_pages) = &mut self.missing_pages {
+                    missing_pages.on_answer(now);
+                }
                 Ok(Vec::new())
             }
             (State::AwaitingDevices, Frame::Message(Message::State(frame))) => self.check_state(now, frame),
@@ -373,8 +379,15 @@ impl TargetProtocol {
 
     /// Post-copy: handles a page fault. A page that was never missing is to be placed as zero.
     pub fn fault(&mut self, now: Duration, page: u64) -> FaultAction {
-        let missing_pages = self.missing_pages.as_mut();
-        missing_pages.map_or(FaultAction::Wait, |missing_pages| missing_pages.fault(now, page))
+        let Some(missing_pages) = &mut self.missing_pages else {
+            return FaultAction::Wait;
+        };
+        let action = missing_pages.fault(now, page);
+        // During the restore, neighbours would lengthen the blackout.
+        if action == FaultAction::Wait && self.state == State::PostCopy {
+            missing_pages.prefetch_around(page);
+        }
+        action
     }
 
     /// Post-copy: the next request to send to the source, if one is due.
@@ -389,12 +402,13 @@ impl TargetProtocol {
         Some(PageRequest { pages })
     }
 
-    /// Ends the post-copy if no page is missing any more.
+    /// Ends the post-copy if no page is missing any more and all requests are answered. Closing the connection
+    /// earlier would reset it, and the source would miss `Complete`.
     pub fn complete<'a>(&mut self, now: Duration) -> Option<Vec<Action<'a>>> {
         let is_complete = self
             .missing_pages
             .as_ref()
-            .is_some_and(|missing_pages| missing_pages.left() == 0);
+            .is_some_and(|missing_pages| missing_pages.left() == 0 && !missing_pages.awaits_answer());
         if self.state != State::PostCopy || !is_complete {
             return None;
         }

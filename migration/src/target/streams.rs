@@ -8,7 +8,7 @@
 //! error on a page stream is stored for the engine's thread, which finds it in every wait.
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Condvar, Mutex, MutexGuard, PoisonError};
+use std::sync::{Condvar, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::thread::{Builder, Scope};
 use std::time::{Duration, Instant};
 
@@ -21,7 +21,7 @@ use crate::control::Control;
 use crate::encode::compress::Decompressor;
 use crate::encode::delta;
 use crate::pages::{PAGE_SIZE, RegionEnds};
-use crate::transport::{FramedStream, IoMonitor, POLL_INTERVAL, Stream, StreamError};
+use crate::transport::{FramedStream, IoMonitor, POLL_INTERVAL, Stream, StreamError, Wakeup};
 use crate::vm::TargetVm;
 
 /// The decompressor and output buffer of one stream.
@@ -47,6 +47,8 @@ pub(super) struct PageReceivers<'a> {
     failed: Mutex<Option<ApiError>>,
     /// Whether a new control channel waits to replace the current one during post-copy.
     pub(super) reconnected: AtomicBool,
+    /// Ends the control channel's wait for an answer on a page fault. Set when a post-copy begins.
+    pub(super) wakeup: OnceLock<Wakeup>,
     /// Result of a restore on its own thread.
     pub(super) restored: Mutex<Option<Result<(), ApiError>>>,
 }
@@ -72,6 +74,7 @@ impl<'a> PageReceivers<'a> {
             closed: AtomicBool::new(false),
             failed: Mutex::default(),
             reconnected: AtomicBool::new(false),
+            wakeup: OnceLock::new(),
             restored: Mutex::default(),
         }
     }

@@ -16,6 +16,7 @@ mod handover;
 mod joined;
 mod lies;
 mod post_copy;
+mod post_copy_requests;
 mod post_copy_target;
 mod reconnect;
 mod sockets;

@@ -115,7 +115,6 @@ struct World {
     sent: Sent,
     batches: usize,
     pushing: Option<(u32, UnsentPages)>,
-    asked: bool,
     settled: bool,
     cut: bool,
     restored: bool,
@@ -221,7 +220,6 @@ impl World {
             sent: Sent::default(),
             batches: 0,
             pushing: None,
-            asked: false,
             settled: false,
             cut: false,
             restored: false,
@@ -389,7 +387,7 @@ impl World {
             Action::Reconnect { token, .. } => {
                 let auth = self.target.reconnect_auth().expect("it was negotiated");
                 assert!(auth.accepts(&codec::Join { token, stream: 0 }));
-                (self.cut, self.asked) = (false, false);
+                self.cut = false;
                 let actions = self.target.handle(self.now, target::Event::Reconnected);
                 self.carry_out(actions.into_iter().map(own).collect());
                 Event::Connected
@@ -522,7 +520,6 @@ impl World {
             self.to_target.push_front(frame);
             return;
         }
-        self.asked &= !matches!(decoded, Frame::Message(Message::PageAnswer(_)));
         let event = target::Event::Received(decoded, frame.len());
         let actions = self.target.handle(self.now, event).into_iter().map(own).collect();
         self.carry_out(actions);
@@ -569,10 +566,7 @@ impl World {
         }
         if let Some(actions) = self.target.complete(self.now) {
             self.carry_out(actions.into_iter().map(own).collect());
-        } else if !self.asked
-            && let Some(request) = self.target.next_request(self.now)
-        {
-            self.asked = true;
+        } else if let Some(request) = self.target.next_request(self.now) {
             self.say(&Message::PageRequest(request));
         }
     }

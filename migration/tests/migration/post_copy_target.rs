@@ -16,15 +16,25 @@ const PAGES: u64 = 64;
 const START: Duration = Duration::ZERO;
 const TIMEOUT: Duration = Duration::from_secs(100);
 
+/// The first frame of a source that offers these features.
+pub(crate) fn hello(features: u32, pages: u64, streams: u32) -> Message {
+    let mut hello = source_params(1, false)
+        .config(&layout(pages), pages, Costs::NONE)
+        .hello;
+    (hello.streams, hello.features) = (streams, features);
+    Message::Hello(hello)
+}
+
+/// A target that waits for its source.
+pub(crate) fn waiting(pages: u64) -> TargetProtocol {
+    let target = target_params(false).protocol(layout(pages), Ok(()));
+    target.unwrap().with_reconnect(TIMEOUT)
+}
+
 /// A target whose source offers these features, and sends its pages on the control channel.
 fn greeted(features: u32) -> TargetProtocol {
-    let mut hello = source_params(1, false)
-        .config(&layout(PAGES), PAGES, Costs::NONE)
-        .hello;
-    (hello.streams, hello.features) = (0, features);
-    let target = target_params(false).protocol(layout(PAGES), Ok(()));
-    let mut target = target.unwrap().with_reconnect(TIMEOUT);
-    assert_eq!(tell(&mut target, Message::Hello(hello)), None);
+    let mut target = waiting(PAGES);
+    assert_eq!(tell(&mut target, hello(features, PAGES, 0)), None);
     target
 }
 
@@ -35,7 +45,7 @@ fn failure(actions: &[Action<'_>]) -> Option<Code> {
     }
 }
 
-fn tell(target: &mut TargetProtocol, message: Message) -> Option<Code> {
+pub(crate) fn tell(target: &mut TargetProtocol, message: Message) -> Option<Code> {
     failure(&target.handle(START, Event::Received(Frame::Message(message), 0)))
 }
 
@@ -54,7 +64,7 @@ fn discard(pages: u64) -> Message {
     })
 }
 
-fn last_round(post_copy: bool, missing: u64) -> Message {
+pub(crate) fn last_round(post_copy: bool, missing: u64) -> Message {
     Message::RoundEnd(RoundEnd {
         round: 1,
         last: true,
@@ -70,18 +80,22 @@ fn restoring(features: u32) -> TargetProtocol {
     assert_eq!(tell(&mut target, discard(u64::MAX)), None);
     assert_eq!(tell(&mut target, last_round(true, PAGES)), None);
     target.handle(START, Event::MissingRegistered);
+    assert_eq!(tell(&mut target, state()), None);
+    target
+}
+
+/// The state after one round without pages.
+pub(crate) fn state() -> Message {
     let totals = Totals {
         rounds: 1,
         pages: 0,
         zero_pages: 0,
     };
-    let state = StateFrame {
+    Message::State(StateFrame {
         digest: digest(&[], totals).to_vec(),
         rounds: 1,
         ..StateFrame::default()
-    };
-    assert_eq!(tell(&mut target, Message::State(state)), None);
-    target
+    })
 }
 
 fn running(features: u32) -> TargetProtocol {
@@ -91,7 +105,7 @@ fn running(features: u32) -> TargetProtocol {
     target
 }
 
-fn cut(target: &mut TargetProtocol, now: Duration) -> Option<Code> {
+pub(crate) fn cut(target: &mut TargetProtocol, now: Duration) -> Option<Code> {
     failure(&target.handle(now, Event::LinkBroken(ApiError::new(Code::LinkLost, "cut"))))
 }
 
@@ -181,4 +195,38 @@ fn source_exit_fails_a_post_copy_only_while_the_link_is_down() {
     assert_eq!(check_link(&mut target, START, true), None);
     assert_eq!(cut(&mut target, START), None);
     assert_eq!(check_link(&mut target, START, true), Some(Code::PostCopyLost));
+}
+
+#[test]
+fn no_neighbours_are_requested_in_the_blackout() {
+    let mut target = restoring(feature::ALL);
+    target.fault(START, 3);
+    assert_eq!(target.next_request(START).unwrap().pages, [3]);
+    assert_eq!(target.next_request(START), None);
+}
+
+#[test]
+fn a_target_with_all_pages_completes_on_the_last_answer_or_a_lost_link() {
+    for is_answered in [true, false] {
+        let mut target = running(feature::ALL & !feature::RECONNECT);
+        target.next_request(START).unwrap();
+        let mut batch = Batch::default();
+        batch.begin(2);
+        batch.add_zeros(Run {
+            first: 0,
+            count: PAGES,
+        });
+        let Ok((Frame::Zeros(zeros), _)) = codec::decode(batch.seal_zeros(0).unwrap().unwrap(), 0) else {
+            panic!("expected zero pages")
+        };
+        target.handle(START, Event::Placed(zeros.runs));
+        assert!(target.complete(START).is_none());
+        let actions = if is_answered {
+            assert_eq!(tell(&mut target, Message::PageAnswer(PageAnswer {})), None);
+            target.complete(START).unwrap()
+        } else {
+            target.handle(START, Event::LinkBroken(ApiError::new(Code::LinkLost, "cut")))
+        };
+        assert!(matches!(actions.last(), Some(Action::End(Ok(_)))), "{actions:?}");
+    }
 }

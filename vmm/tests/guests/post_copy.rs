@@ -21,6 +21,11 @@ fn can() -> bool {
 
 /// A guest that has moved by post-copy and waits for its grant, and the source that has its pages.
 fn moved(world: &World) -> (Arc<Machine>, Arc<Machine>) {
+    moved_with(world, |_| {})
+}
+
+/// As [`moved`]; `on_start` gets the source when the migration has begun.
+fn moved_with(world: &World, on_start: impl FnOnce(&Arc<Machine>)) -> (Arc<Machine>, Arc<Machine>) {
     let source = world.machine("host1", 1, flat_out);
     grant(&source);
     await_console(source.console(), "lines", has_seconds(2));
@@ -33,6 +38,7 @@ fn moved(world: &World) -> (Arc<Machine>, Arc<Machine>) {
         ..slow_link(0).unwrap()
     };
     send_with(&source, "m1", listen_addr(&target), "host2", Some(options)).unwrap();
+    on_start(&source);
     let info = await_state(&target, VmmState::Ready);
     assert!(info.migration.unwrap().post_copy, "all pages were there");
     (source, target)
@@ -143,7 +149,10 @@ fn a_source_that_ends_while_pages_are_missing_takes_the_vm_with_it_and_nothing_r
         return;
     }
     let world = World::new();
-    let (source, target) = moved(&world);
+    // Switch in the first round, so that cold pages are missing too. The guest fetches its hot ones within moments.
+    let (source, target) = moved_with(&world, |source| {
+        source.switch_to_post_copy("m1").unwrap();
+    });
     assert_eq!(grant(&target).state(), VmmState::Running);
     committed(&source);
     source.destroy(None);

@@ -95,6 +95,15 @@ impl TargetProtocol {
     }
 
     pub(super) fn on_link_broken<'a>(&mut self, now: Duration, fault: ApiError) -> Vec<Action<'a>> {
+        if let Some(missing_pages) = &mut self.missing_pages {
+            missing_pages.request_again();
+        }
+        // The page streams may have delivered all pages of the unanswered requests.
+        if self.marked_ready
+            && let Some(actions) = self.complete(now)
+        {
+            return actions;
+        }
         if !self.can_reconnect() {
             return self.handle(now, Event::ConnectionFailed(fault));
         }
