@@ -49,7 +49,11 @@ pub fn hello() -> Hello {
         plaintext: false,
         // Leave out these features, because the corpus was recorded without them.
         features: feature::ALL
-            & !(feature::PAGE_LISTS | feature::RECONNECT | feature::EARLY_DISCARD | feature::EARLY_STATE),
+            & !(feature::PAGE_LISTS
+                | feature::RECONNECT
+                | feature::EARLY_DISCARD
+                | feature::EARLY_STATE
+                | feature::OVERLAPPING_ROUNDS),
         local: false,
     }
 }

@@ -13,8 +13,8 @@ use crate::pages::{Layout, PAGE_SIZE, Region};
 pub const VERSIONS: RangeInclusive<u32> = 1..=2;
 /// The first version with streams.
 const VERSION_STREAMS: u32 = 2;
-/// Maximum number of streams for pages.
-pub const STREAMS_MAX: u32 = 16;
+/// Maximum number of streams for pages. An older target agrees to at most 16.
+pub const STREAMS_MAX: u32 = 32;
 /// Length of the token that binds a stream to its migration, in bytes.
 pub const TOKEN_BYTES: usize = 32;
 
@@ -38,8 +38,10 @@ pub mod feature {
     pub const ALL_POST_COPY: u32 = POST_COPY | RECONNECT | EARLY_DISCARD;
     /// The changed blocks of the disks may come on the control channel. Offered only for a VM that sends them.
     pub const CHANGED_BLOCKS: u32 = 1 << 16;
+    /// Pages of the next round may follow the end of a round on a page stream before that round is acknowledged.
+    pub const OVERLAPPING_ROUNDS: u32 = 1 << 17;
     /// All features of this build for transferring memory and state.
-    pub const ALL: u32 = LATE_PAGES | ALL_POST_COPY | PAGE_LISTS | ENCODED | EARLY_STATE;
+    pub const ALL: u32 = LATE_PAGES | ALL_POST_COPY | PAGE_LISTS | ENCODED | EARLY_STATE | OVERLAPPING_ROUNDS;
     /// Pages may come compressed with LZ4.
     pub const LZ4: u32 = 16;
     /// Pages may come compressed with Zstandard.

@@ -2,6 +2,8 @@
 
 /// Size of a page, in bytes. Guest memory is a whole number of pages.
 pub const PAGE_SIZE: usize = 4096;
+/// Number of pages in a huge page of 2 MiB. Huge pages begin at the multiples of this page number.
+pub(crate) const HUGE_PAGE_PAGES: u64 = 512;
 
 /// One region of guest memory; both fields in bytes, multiples of [`PAGE_SIZE`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -210,6 +212,19 @@ impl PageSet {
             }
         }
         runs
+    }
+
+    /// Empties the set, and passes each word that was not zero to `take`, with its index.
+    pub(crate) fn drain_words(&mut self, mut take: impl FnMut(usize, u64)) {
+        let blocks = self.words.chunks_mut(BLOCK_WORDS).enumerate();
+        for (number, block) in blocks.filter(|(_, block)| !is_empty(block)) {
+            for (index, word) in (number * BLOCK_WORDS..)
+                .zip(block)
+                .filter(|(_, word)| **word != 0)
+            {
+                take(index, std::mem::take(word));
+            }
+        }
     }
 
     /// Adds every page of `other`, which must be of the same size.

@@ -13,7 +13,7 @@ pub use crate::pages::{Layout, PAGE_SIZE, PageSet, Region};
 use crate::post_copy::{self, PostCopyVm};
 
 /// The VM as the source of a migration. `read_pages` and `known_zero_pages` are called from several threads at the
-/// same time, but never while the engine's own thread is in another call than `peek_dirty`.
+/// same time, also while the engine's own thread reads the dirty log.
 pub trait SourceVm: Sync {
     /// The guest's memory.
     fn layout(&self) -> Layout;
@@ -40,8 +40,8 @@ pub trait SourceVm: Sync {
         false
     }
     /// As `read_pages` without the copy: the memory itself of at least one and at most `count` pages from `first` on. The
-    /// guest may be writing to it, so the engine only looks for zero pages, and passes it to a stream that copies it once
-    /// and protects that copy.
+    /// guest may be writing to it, so the engine only looks for zero pages, and passes it to a stream that reads it once
+    /// and protects what it has read.
     fn borrow_pages(&self, first: u64, count: u64) -> &[u8] {
         let _ = (first, count);
         &[]
@@ -52,6 +52,16 @@ pub trait SourceVm: Sync {
     fn known_zero_pages(&self, first: u64, count: u64) -> u64 {
         let _ = (first, count);
         0
+    }
+    /// Whether none of these pages, all of one region, is a hole. The engine then reads them without calling
+    /// `known_zero_pages`. An outdated `true` loses no data; it only makes the engine read a hole.
+    fn is_allocated(&self, first: u64, count: u64) -> bool {
+        let _ = (first, count);
+        false
+    }
+    /// Maximum number of page streams that the VM's process can open. Called once the control channel is connected.
+    fn streams_max(&self) -> u32 {
+        u32::MAX
     }
     /// The estimated parts of the blackout other than the last pages. The VM does not fill in `commit`.
     fn costs(&self) -> Costs {

@@ -1,7 +1,7 @@
 //! The last sent content of a limited number of pages, from which deltas are computed.
 //!
-//! **Why a delta always matches the target's page.** A page is in one job per round, and no page of a round is sent
-//! before the target has acknowledged all of the round before. So when a page is sent again, the target holds exactly
+//! **Why a delta always matches the target's page.** A page is in one job per round, and each side finishes a round
+//! before it handles a page of the next. So when a page arrives again, the target holds exactly
 //! the last sent content; so does the cache, because every sender of a page, in any form, updates the cache under one
 //! lock for that page ([`Cache::update`], [`Cache::forget`]). The checksum beside each delta would catch a bug in this
 //! reasoning.

@@ -192,6 +192,11 @@ impl CompressionSelector {
         }
     }
 
+    /// Changes the number of streams that send.
+    pub(crate) fn set_workers(&mut self, workers: u32) {
+        self.workers = workers.max(1);
+    }
+
     /// Returns the plan for the next batch.
     pub fn plan(&mut self) -> Plan {
         match self.mode {

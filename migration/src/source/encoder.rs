@@ -25,9 +25,6 @@ const BYTES_MAX: usize = 44 << 20;
 const STREAM_BYTES: usize = 3 << 20;
 /// Maximum memory for the cache, in bytes.
 const CACHE_BYTES_MAX: usize = 32 << 20;
-/// Number of page sets that the source holds at once for a small guest. Their size is subtracted from the memory limit,
-/// so a large guest gets a smaller cache.
-const PAGE_SETS: u64 = 5;
 /// One in this many pages of a batch is compressed as a sample first.
 const SAMPLE_SHARE: usize = 64;
 /// Number of pages of a batch on which both compression methods are measured.
@@ -66,10 +63,9 @@ pub(super) struct Encoder {
 }
 
 impl Encoder {
-    /// Creates an encoder for the negotiated features, the number of page streams, and the guest's number of pages.
-    pub fn new(mode: CompressionMode, features: u32, streams: u32, pages: u64, origin: Instant) -> Self {
+    /// Creates an encoder for the negotiated features and the initial number of page streams.
+    pub fn new(mode: CompressionMode, features: u32, streams: u32, origin: Instant) -> Self {
         let workers = streams.max(1);
-        let page_set_bytes = usize::try_from(pages / 8 * PAGE_SETS).unwrap_or(usize::MAX);
         let readable = [feature::LZ4, feature::ZSTD].map(|method| features & method != 0);
         let stream_bytes = (workers as usize).saturating_mul(STREAM_BYTES);
         Self {
@@ -77,12 +73,7 @@ impl Encoder {
             features,
             origin,
             selector: Mutex::new(CompressionSelector::new(mode, readable, workers)),
-            cache: Cache::new(
-                BYTES_MAX
-                    .saturating_sub(stream_bytes)
-                    .saturating_sub(page_set_bytes)
-                    .min(CACHE_BYTES_MAX),
-            ),
+            cache: Cache::new(BYTES_MAX.saturating_sub(stream_bytes).min(CACHE_BYTES_MAX)),
             deltas: AtomicBool::new(false),
             known: AtomicU64::new(0),
             delta_pages: AtomicU64::new(0),
@@ -91,7 +82,7 @@ impl Encoder {
 
     /// Creates an encoder that uses neither compression nor deltas.
     pub fn uncompressed(origin: Instant) -> Self {
-        Self::new(CompressionMode::Off, 0, 1, 0, origin)
+        Self::new(CompressionMode::Off, 0, 1, origin)
     }
 
     /// Enables or disables deltas for the round. No job of another round may be in progress.
@@ -106,6 +97,11 @@ impl Encoder {
         if self.deltas.swap(on, Ordering::AcqRel) && !on {
             self.cache.clear();
         }
+    }
+
+    /// Changes the number of streams that send. The cache keeps its size.
+    pub fn set_streams(&self, streams: u32) {
+        self.selector().set_workers(streams);
     }
 
     fn selector(&self) -> MutexGuard<'_, CompressionSelector> {

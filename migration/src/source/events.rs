@@ -152,7 +152,7 @@ pub enum Action {
         /// Whether this is the last round on the streams.
         last: bool,
     },
-    /// Fetch the dirty log → `DirtyFetched`.
+    /// Fetch the dirty log, possibly while batches are being sent → `DirtyFetched`.
     FetchDirty,
     /// Peek at the dirty log, possibly while batches are being sent → `DirtyPeeked`.
     PeekDirty,

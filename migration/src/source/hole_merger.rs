@@ -9,9 +9,13 @@
 //! ```
 //!
 //! A hole stays valid while the guest runs: the dirty log was re-armed before the VM was queried, so a page that is
-//! written in the meantime is sent in the next round anyway.
+//! written in the meantime is sent in the next round anyway. For that round the answer is outdated, so each round
+//! has its own [`HoleMerger`].
+//!
+//! Allocated memory is remembered too, one huge page at a time, because each hole query takes a lock that all streams
+//! share.
 
-use crate::pages::{RegionEnds, Run};
+use crate::pages::{HUGE_PAGE_PAGES, RegionEnds, Run};
 use crate::vm::SourceVm;
 
 /// Maximum length of a pending run, in pages (1 GiB). A pending run delays progress counts and failure detection.
@@ -23,11 +27,14 @@ const QUERY_PAGES_MAX: u64 = 1 << 18;
 
 const NONE: Run = Run { first: 0, count: 0 };
 
-/// Merges adjacent memory holes into one run, and caches the last hole that the VM reported.
+/// Merges adjacent memory holes into one run, and caches the last extents that the VM reported.
 #[derive(Debug)]
 pub(super) struct HoleMerger {
     known: Run,
     pending: Run,
+    /// The pages that the VM was last asked about in [`HoleMerger::is_allocated`], and its answer.
+    extent: Run,
+    is_extent_allocated: bool,
 }
 
 /// How to handle a run of the first round.
@@ -44,11 +51,16 @@ impl HoleMerger {
         Self {
             known: NONE,
             pending: NONE,
+            extent: NONE,
+            is_extent_allocated: false,
         }
     }
 
     /// Makes `run` pending if it lies entirely in a hole. `pages` is the guest's number of pages.
     pub fn merge(&mut self, run: Run, pages: u64, regions: &RegionEnds, vm: &dyn SourceVm) -> MergeResult {
+        if self.is_extent_allocated && is_within(run, self.extent) {
+            return MergeResult::Send;
+        }
         if !is_within(run, self.known) {
             let rest = Run {
                 first: run.first,
@@ -73,6 +85,23 @@ impl HoleMerger {
         )
     }
 
+    /// Whether the ascending `runs` lie in one huge page, and are known to contain no hole.
+    pub fn is_allocated(&mut self, runs: &[Run], regions: &RegionEnds, vm: &dyn SourceVm) -> bool {
+        let Some(&Run { first, .. }) = runs.first() else {
+            return false;
+        };
+        let are_within = |extent| runs.iter().all(|run| is_within(*run, extent));
+        if !are_within(self.extent) {
+            let count = HUGE_PAGE_PAGES - first % HUGE_PAGE_PAGES;
+            let extent = regions.split(Run { first, count }).next().unwrap_or(NONE);
+            if !are_within(extent) {
+                return false;
+            }
+            (self.extent, self.is_extent_allocated) = (extent, vm.is_allocated(extent.first, extent.count));
+        }
+        self.is_extent_allocated
+    }
+
     /// Takes the pending run, which the caller must send.
     pub fn take(&mut self) -> Option<Run> {
         Some(std::mem::replace(&mut self.pending, NONE)).filter(|pending| pending.count > 0)
@@ -84,7 +113,7 @@ fn is_within(run: Run, hole: Run) -> bool {
 }
 
 #[cfg(test)]
-mod tests {
+pub(super) mod tests {
     use std::sync::Mutex;
 
     use proptest::prelude::*;
@@ -94,7 +123,8 @@ mod tests {
     use drover_proto::ApiError;
 
     /// A fake VM that reports its holes and records the queries.
-    struct SparseVm {
+    #[derive(Default)]
+    pub struct SparseVm {
         written: Vec<bool>,
         queries: Mutex<Vec<Run>>,
     }
@@ -114,6 +144,10 @@ mod tests {
             let from = usize::try_from(first).unwrap();
             let ahead = self.written[from..from + usize::try_from(count).unwrap()].iter();
             ahead.take_while(|written| !**written).count() as u64
+        }
+        fn is_allocated(&self, first: u64, count: u64) -> bool {
+            self.queries.lock().unwrap().push(Run { first, count });
+            (first..first + count).all(|page| self.written[usize::try_from(page).unwrap()])
         }
         fn start_dirty_log(&self) -> Result<(), ApiError> {
             unreachable!("it is asked for holes only")
@@ -189,5 +223,23 @@ mod tests {
         let queries = vm.queries.lock().unwrap();
         let counts: Vec<u64> = queries.iter().map(|query| query.count).collect();
         assert_eq!(counts, [QUERY_PAGES_MAX; 2]);
+    }
+
+    #[test]
+    fn an_allocated_huge_page_takes_two_queries() {
+        let vm = SparseVm {
+            written: (0..1536).map(|page| page != 1535).collect(),
+            queries: Mutex::default(),
+        };
+        let (regions, mut holes) = (RegionEnds::new(&vm.layout()), HoleMerger::new());
+        let mut is_allocated = |first| {
+            let run = Run { first, count: 64 };
+            assert_eq!(holes.merge(run, 1536, &regions, &vm), MergeResult::Send);
+            holes.is_allocated(&[run], &regions, &vm)
+        };
+        assert!((0..1024).step_by(64).all(&mut is_allocated));
+        assert_eq!(vm.queries.lock().unwrap().len(), 4);
+        assert!(!is_allocated(1000), "it continues in another huge page");
+        assert!(!is_allocated(1472));
     }
 }

@@ -9,12 +9,15 @@ mod dial;
 mod encoder;
 mod events;
 mod hole_merger;
+mod indexed_set;
+mod job_queue;
 mod page_queue;
 mod page_sender;
 mod protocol;
 mod sender_pool;
 mod stream_count;
 mod stream_stats;
+mod stream_tuner;
 
 use std::collections::VecDeque;
 use std::sync::{Mutex, MutexGuard, PoisonError};
@@ -34,9 +37,10 @@ use changed_blocks::ChangedBlocksSender;
 use dial::{AtOnce, Dial, InTurn};
 use encoder::Encoder;
 use hole_merger::{HoleMerger, MergeResult};
-use page_sender::{Job, PageSender};
+use page_sender::{Content, HOLE_QUERY_PAGES, Job, PageSender};
 use sender_pool::SenderPool;
 use stream_stats::AllStreamStats;
+use stream_tuner::StreamTuner;
 
 use crate::codec::{Frame, Hello, Join, Message, bad_frame};
 use crate::control::Control;
@@ -52,6 +56,10 @@ const YIELD_TIME: Duration = Duration::from_millis(20);
 
 /// Timeout for reading the target's `Refusal` after a connection was closed.
 const REFUSAL_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// Maximum number of streams that connect at the same time. A target's listener serves no further connection until one of
+/// these has joined.
+const CONNECTING_MAX: u32 = 16;
 
 /// The source's parameters for a migration.
 #[derive(Clone, Debug)]
@@ -95,7 +103,7 @@ pub fn run<S: Stream>(
     run_with(vm, InTurn(dial), params, control)
 }
 
-/// As [`run`], but all page streams are connected at the same time.
+/// As [`run`], but page streams are connected at the same time.
 pub fn run_with_parallel_dial<S: Stream>(
     vm: &dyn SourceVm,
     dial: impl Fn(ConnectionKind) -> Result<S, ApiError> + Sync,
@@ -126,9 +134,13 @@ fn run_with<S: Stream>(
         Ok(stream) => stream,
         Err(fault) => return Outcome::FailedRunning(fault),
     };
-    if let (0, false, Some(round_trip)) = (params.options.streams, params.local, stream.round_trip()) {
-        config.hello.streams = stream_count::for_round_trip(config.hello.streams, round_trip);
+    let mut initial_streams = config.hello.streams;
+    if params.options.streams == 0 && !params.local {
+        initial_streams =
+            stream_count::for_round_trip(initial_streams, stream.round_trip().unwrap_or_default());
+        config.hello.streams = stream_count::with_reserve(initial_streams, processors(), total_pages);
     }
+    config.hello.streams = config.hello.streams.min(vm.streams_max());
     let origin = Instant::now();
     let stream_stats = AllStreamStats::new(control, origin);
     let stream = match FramedStream::new(stream, params.idle_timeout, &stream_stats) {
@@ -159,6 +171,7 @@ fn run_with<S: Stream>(
             unsent: &unsent,
             idle_timeout: params.idle_timeout,
             streams: 0,
+            tuner: StreamTuner::new(initial_streams, config.hello.streams),
             round: 0,
             regions: &regions,
             hole_merger: HoleMerger::new(),
@@ -251,6 +264,7 @@ struct Driver<'scope, 'env, S, D> {
     unsent: &'env Mutex<UnsentPages>,
     idle_timeout: Duration,
     streams: u32,
+    tuner: StreamTuner,
     round: u32,
     regions: &'env RegionEnds,
     hole_merger: HoleMerger,
@@ -274,7 +288,7 @@ impl<'env, S: Stream + 'env, D: Dial<S>> Driver<'_, 'env, S, D> {
             if let Action::End(outcome) = action {
                 return outcome;
             }
-            if action == Action::FetchDirty {
+            if matches!(action, Action::FetchDirty | Action::PeekDirty) {
                 self.lent_page_set = protocol.lend_page_set();
             }
             if let Some(event) = self.execute(action) {
@@ -315,8 +329,7 @@ impl<'env, S: Stream + 'env, D: Dial<S>> Driver<'_, 'env, S, D> {
                 self.pool.set_encoder(Encoder::new(
                     compression_mode,
                     features,
-                    streams,
-                    self.total_pages,
+                    streams.min(self.tuner.active()),
                     self.origin,
                 ));
             }
@@ -334,7 +347,7 @@ impl<'env, S: Stream + 'env, D: Dial<S>> Driver<'_, 'env, S, D> {
                     runs,
                     capped,
                     uncompressed: false,
-                    hole: false,
+                    content: Content::Unknown,
                 });
                 return Some(sent.map_or_else(|error| self.on_stream_error(error), Event::BatchSent));
             }
@@ -342,7 +355,11 @@ impl<'env, S: Stream + 'env, D: Dial<S>> Driver<'_, 'env, S, D> {
                 let connected = self.reconnect(token, delay);
                 return Some(connected.map_or_else(Event::from, |()| Event::Connected));
             }
-            Action::StartPostCopy => self.vm.post_copy_started(),
+            Action::StartPostCopy => {
+                // The target places single pages from now on.
+                self.pool.use_streams(self.tuner.active(), false);
+                self.vm.post_copy_started();
+            }
             Action::SendRequested { round, runs } => {
                 self.unsent().mark_requested(&runs);
                 let job = Job {
@@ -350,7 +367,7 @@ impl<'env, S: Stream + 'env, D: Dial<S>> Driver<'_, 'env, S, D> {
                     runs,
                     capped: false,
                     uncompressed: true,
-                    hole: false,
+                    content: Content::Unknown,
                 };
                 let sent = self.pool.send_with(&mut self.sender, &job);
                 return sent.err().map(Event::from);
@@ -385,13 +402,12 @@ impl<'env, S: Stream + 'env, D: Dial<S>> Driver<'_, 'env, S, D> {
                 Event::LogStarted
             }
             Action::FetchDirty => {
-                let lent_page_set = self.lent_page_set.take();
-                let mut dirty = lent_page_set.unwrap_or_else(|| PageSet::empty(self.total_pages));
+                let mut dirty = self.empty_page_set();
                 self.vm.fetch_dirty(&mut dirty)?;
                 Event::DirtyFetched(dirty)
             }
             Action::PeekDirty => {
-                let mut seen = PageSet::empty(self.total_pages);
+                let mut seen = self.empty_page_set();
                 self.vm.peek_dirty(&mut seen)?;
                 Event::DirtyPeeked(seen)
             }
@@ -414,6 +430,12 @@ impl<'env, S: Stream + 'env, D: Dial<S>> Driver<'_, 'env, S, D> {
                 }
             }
         })
+    }
+
+    fn empty_page_set(&mut self) -> PageSet {
+        self.lent_page_set
+            .take()
+            .unwrap_or_else(|| PageSet::empty(self.total_pages))
     }
 
     /// Maps a VM error to an event. A concurrent cancel takes priority, because the VM is already being rolled back.
@@ -444,19 +466,24 @@ impl<'env, S: Stream + 'env, D: Dial<S>> Driver<'_, 'env, S, D> {
         let kind = ConnectionKind::Pages {
             plaintext: self.plaintext,
         };
-        for (index, stream) in (0..).zip(self.dial.several(kind, count)) {
-            let mut stream = FramedStream::new(stream?, self.idle_timeout, self.control)?;
-            stream.send(&Message::Join(Join {
-                token: token.to_vec(),
-                stream: index,
-            }))?;
-            // Both sides start a new frame sequence after the join.
-            let stats = self.pool.stats(index);
-            let stream = FramedStream::new(stream.into_stream(), self.idle_timeout, stats)?;
-            self.pool
-                .spawn_worker(self.scope, PageSender::for_page_stream(stream, stats, page_lists))?;
+        while self.streams < count {
+            let connecting = (count - self.streams).min(CONNECTING_MAX);
+            for (index, stream) in (self.streams..).zip(self.dial.several(kind, connecting)) {
+                let mut stream = FramedStream::new(stream?, self.idle_timeout, self.control)?;
+                stream.send(&Message::Join(Join {
+                    token: token.to_vec(),
+                    stream: index,
+                }))?;
+                // Both sides start a new frame sequence after the join.
+                let stats = self.pool.stats(index);
+                let stream = FramedStream::new(stream.into_stream(), self.idle_timeout, stats)?;
+                self.pool
+                    .spawn_worker(self.scope, PageSender::for_page_stream(stream, stats, page_lists))?;
+            }
+            self.streams += connecting;
         }
-        self.streams = count;
+        self.tuner = StreamTuner::new(self.tuner.active(), count);
+        self.pool.use_streams(self.tuner.active(), false);
         Ok(())
     }
 
@@ -471,20 +498,45 @@ impl<'env, S: Stream + 'env, D: Dial<S>> Driver<'_, 'env, S, D> {
 
     fn send_batch(&mut self, job: Job) -> Result<Sent, StreamError> {
         if job.round != self.round {
-            // Changing the round is safe: the previous round was acknowledged, so all workers are idle.
+            // Changing the round is safe: every worker has ended the previous one.
             self.round = job.round;
             self.pool.begin_round(job.round);
+            self.hole_merger = HoleMerger::new();
         }
-        if self.streams == 0 {
-            return self.pool.send_with(&mut self.sender, &job);
+        let is_guest_running = job.capped;
+        let sent = self.submit(job)?;
+        if is_guest_running && self.streams > 0 {
+            let now = self.origin.elapsed();
+            self.tune(|tuner| tuner.record(now, sent.pages * PAGE_SIZE as u64));
         }
+        Ok(sent)
+    }
+
+    /// Updates the tuner, and applies a changed decision.
+    fn tune(&mut self, update: impl FnOnce(&mut StreamTuner)) {
+        let before = (self.tuner.active(), self.tuner.is_fast());
+        update(&mut self.tuner);
+        let (active, is_fast) = (self.tuner.active(), self.tuner.is_fast());
+        if (active, is_fast) != before {
+            self.pool.use_streams(active, is_fast);
+        }
+    }
+
+    fn submit(&mut self, mut job: Job) -> Result<Sent, StreamError> {
         // Merge holes only in round 1, because later rounds contain only written pages.
-        if let (1, [run]) = (job.round, &job.runs[..])
+        if let (1, [run], 1..) = (job.round, &job.runs[..], self.streams)
             && let MergeResult::Pending(previous) =
                 self.hole_merger
                     .merge(*run, self.total_pages, self.regions, self.vm)
         {
             return self.submit_hole(previous);
+        }
+        let needs_hole_queries = job.round == 1 || job.runs.iter().any(|run| run.count >= HOLE_QUERY_PAGES);
+        if needs_hole_queries && self.hole_merger.is_allocated(&job.runs, self.regions, self.vm) {
+            job.content = Content::Allocated;
+        }
+        if self.streams == 0 {
+            return self.pool.send_with(&mut self.sender, &job);
         }
         let pending = self.hole_merger.take();
         let mut sent = self.submit_hole(pending)?;
@@ -501,7 +553,7 @@ impl<'env, S: Stream + 'env, D: Dial<S>> Driver<'_, 'env, S, D> {
             runs: vec![run],
             capped: true,
             uncompressed: true,
-            hole: true,
+            content: Content::Hole,
         })
     }
 
@@ -509,6 +561,7 @@ impl<'env, S: Stream + 'env, D: Dial<S>> Driver<'_, 'env, S, D> {
         let pending = self.hole_merger.take();
         let mut sent = self.submit_hole(pending)?;
         sent.add(self.pool.end_round(round, last)?);
+        self.tune(StreamTuner::end_round);
         Ok(sent)
     }
 
@@ -531,7 +584,7 @@ impl<'env, S: Stream + 'env, D: Dial<S>> Driver<'_, 'env, S, D> {
                     runs,
                     capped: true,
                     uncompressed: true,
-                    hole: false,
+                    content: Content::Unknown,
                 })?;
             }
         };

@@ -18,27 +18,19 @@
 //! stays in them, or returns to them, even if the next dirty log does not contain it: peeking may have removed it
 //! from the log.
 
+use super::indexed_set::IndexedSet;
 use crate::pages::{PageSet, Run};
 
-/// Larger guests (above 64 GiB) are sent in order of address, since two more page sets would cost more memory than
-/// they are worth.
-const DEFERRABLE_PAGES_MAX: u64 = 1 << 24;
-
-/// The pages that still have to be sent to the target.
+/// The pages that still have to be sent to the target. No page is in two of its sets.
 #[derive(Debug)]
 pub(super) struct PageQueue {
-    pending: PageSet,
-    pending_pages: u64,
-    /// Index at which the search in `pending` starts; all earlier words are zero.
-    cursor: usize,
-    hot: PageSet,
-    hot_pages: u64,
-    rewritten: PageSet,
-    rewritten_pages: u64,
+    pending: IndexedSet,
+    hot: IndexedSet,
+    rewritten: IndexedSet,
     /// Pages of this round that were deferred to the next one.
     deferred: u64,
-    /// Whether `pending` is temporarily moved out, to be merged with the dirty log.
-    lent: bool,
+    /// The emptied set of the last dirty log. Faulting in a new one takes longer than reading it.
+    spare: Option<PageSet>,
     /// Seeded bug for checking the tests: drop pages that were deferred because the guest rewrote them.
     drop_deferred: bool,
 }
@@ -46,57 +38,43 @@ pub(super) struct PageQueue {
 impl PageQueue {
     /// Creates a queue that contains all pages in `0..pages`.
     pub fn full(pages: u64, drop_deferred: bool) -> Self {
-        let deferrable = if pages <= DEFERRABLE_PAGES_MAX { pages } else { 0 };
         Self {
-            pending: PageSet::full(pages),
-            pending_pages: pages,
-            cursor: 0,
-            hot: PageSet::empty(deferrable),
-            hot_pages: 0,
-            rewritten: PageSet::empty(deferrable),
-            rewritten_pages: 0,
+            pending: IndexedSet::full(pages),
+            hot: IndexedSet::empty(pages),
+            rewritten: IndexedSet::empty(pages),
             deferred: 0,
-            lent: false,
+            spare: None,
             drop_deferred,
         }
     }
 
-    /// Whether pages can be deferred.
-    pub fn can_defer(&self) -> bool {
-        !self.rewritten.words.is_empty()
+    /// An empty set for the next dirty log, if one is left from the last.
+    pub fn take_spare(&mut self) -> Option<PageSet> {
+        self.spare.take()
     }
 
-    /// For a large guest, lends out the set of unsent pages, to avoid allocating a second set. The caller merges the
-    /// dirty log into it and returns it through [`PageQueue::next_round`].
-    pub fn lend(&mut self) -> Option<PageSet> {
-        if self.can_defer() || self.lent {
-            return None;
-        }
-        self.lent = true;
-        Some(std::mem::take(&mut self.pending))
+    /// Keeps `set` for the next dirty log, without its pages.
+    pub fn keep_spare(&mut self, mut set: PageSet) {
+        set.drain_words(|_, _| {});
+        self.spare = Some(set);
     }
 
-    /// Removes and returns all unsent pages.
+    /// Removes and returns all unsent pages. No page can be added afterwards.
     pub fn take_all(&mut self) -> PageSet {
-        let can_defer = self.can_defer();
-        let [mut all, hot, rewritten] =
-            [&mut self.pending, &mut self.hot, &mut self.rewritten].map(std::mem::take);
-        if can_defer {
-            all.merge(&hot);
-            all.merge(&rewritten);
-        }
-        (self.pending_pages, self.hot_pages, self.rewritten_pages) = (0, 0, 0);
-        all
+        self.hot.move_to(&mut self.pending);
+        self.rewritten.move_to(&mut self.pending);
+        // The other sets are kept, because freeing them could lengthen the blackout.
+        std::mem::take(&mut self.pending).into_pages()
     }
 
     /// Number of pages that the target is known to be missing.
     pub fn remaining(&self) -> u64 {
-        self.left_in_round() + self.rewritten_pages
+        self.left_in_round() + self.rewritten.count()
     }
 
     /// Number of unsent pages in the current round.
     pub fn left_in_round(&self) -> u64 {
-        self.pending_pages + self.hot_pages
+        self.pending.count() + self.hot.count()
     }
 
     /// Pages of this round that were deferred to the next one.
@@ -106,90 +84,46 @@ impl PageQueue {
 
     /// The next pages of the round, at most `max`; none when the round is complete.
     pub fn take(&mut self, max: u64) -> Vec<Run> {
-        if self.pending_pages == 0 && self.hot_pages > 0 {
-            std::mem::swap(&mut self.pending, &mut self.hot);
-            std::mem::swap(&mut self.pending_pages, &mut self.hot_pages);
-            self.cursor = 0;
+        match self.pending.count() {
+            0 => self.hot.take(max),
+            _ => self.pending.take(max),
         }
-        // Passing the exact count stops the search at the last page of the set.
-        let runs = self
-            .pending
-            .take_runs(&mut self.cursor, max.min(self.pending_pages));
-        self.pending_pages -= runs.iter().map(|run| run.count).sum::<u64>();
-        runs
     }
 
     /// Moves `rewritten`, the pages written since the round began, to the next round, whether or not they were already
     /// sent.
-    pub fn defer_rewritten(&mut self, rewritten: &PageSet) {
-        if !self.can_defer() {
-            self.pending.merge(rewritten);
-            self.pending_pages = self.pending.count();
-            self.cursor = 0;
-            return;
+    pub fn defer_rewritten(&mut self, mut rewritten: PageSet) {
+        rewritten.drain_words(|at, bits| {
+            self.deferred += self.pending.remove(at, bits) + self.hot.remove(at, bits);
+            self.rewritten.insert(at, bits);
+        });
+        self.spare = Some(rewritten);
+    }
+
+    /// Starts the next round with all unsent pages.
+    pub fn requeue_rewritten(&mut self) {
+        if self.drop_deferred {
+            self.rewritten.take(u64::MAX);
         }
-        let cold = remove(&mut self.pending, rewritten);
-        self.pending_pages -= cold;
-        let hot = remove(&mut self.hot, rewritten);
-        self.hot_pages -= hot;
-        self.deferred += cold + hot;
-        self.rewritten.merge(rewritten);
-        self.rewritten_pages = self.rewritten.count();
+        self.deferred = 0;
+        // Pages are left in `hot` if the round was interrupted.
+        self.hot.move_to(&mut self.pending);
+        std::mem::swap(&mut self.hot, &mut self.rewritten);
     }
 
     /// Starts the next round with all unsent pages plus `dirty`, the pages written during the last round. Returns the
     /// number of pages that the guest wrote.
-    pub fn next_round(&mut self, dirty: PageSet) -> u64 {
-        if self.drop_deferred {
-            self.rewritten.words.fill(0);
-        }
-        (self.cursor, self.deferred) = (0, 0);
-        if std::mem::take(&mut self.lent) {
-            let before = self.pending_pages;
-            self.pending = dirty;
-            self.pending_pages = self.pending.count();
-            return self.pending_pages.saturating_sub(before);
-        }
-        self.pending.merge(&dirty);
-        if !self.can_defer() {
-            self.pending_pages = self.pending.count();
-            return dirty.count();
-        }
-        // Rewritten pages are sent last; if the round was interrupted, `hot` is merged back into `pending`.
-        self.pending.merge(&self.hot);
-        std::mem::swap(&mut self.hot, &mut self.rewritten);
-        self.rewritten.words.fill(0);
-        self.rewritten_pages = 0;
-        let (mut written, mut cold, mut hot) = (0, 0, 0);
-        for ((pending, late), dirty) in self
-            .pending
-            .words
-            .iter_mut()
-            .zip(&self.hot.words)
-            .zip(&dirty.words)
-        {
-            // Skip empty words quickly, because this loop also runs during the blackout.
-            if *pending | late | dirty == 0 {
-                continue;
-            }
-            written += u64::from((dirty | late).count_ones());
-            *pending &= !late;
-            cold += u64::from(pending.count_ones());
-            hot += u64::from(late.count_ones());
-        }
-        (self.pending_pages, self.hot_pages) = (cold, hot);
+    pub fn next_round(&mut self, mut dirty: PageSet) -> u64 {
+        self.requeue_rewritten();
+        let mut written = self.hot.count();
+        dirty.drain_words(|at, bits| {
+            let cold = bits & !self.hot.word(at);
+            written += u64::from(cold.count_ones());
+            self.pending.insert(at, cold);
+        });
+        self.spare = Some(dirty);
         written
     }
-}
-
-/// Removes `which` from `set`; returns the number of pages removed.
-fn remove(set: &mut PageSet, which: &PageSet) -> u64 {
-    let mut removed = 0;
-    for (word, which) in set.words.iter_mut().zip(&which.words) {
-        removed += u64::from((*word & which).count_ones());
-        *word &= !which;
-    }
-    removed
 }
 
 #[cfg(test)]
@@ -224,7 +158,7 @@ mod tests {
         let mut queue = PageQueue::full(PAGES, false);
         assert_eq!(taken(&mut queue, 100), (0..100).collect::<Vec<_>>());
         // Page 7 was already sent; pages 100 and 299 were not.
-        queue.defer_rewritten(&set(&[7, 100, 299].into()));
+        queue.defer_rewritten(set(&[7, 100, 299].into()));
         assert_eq!(
             (queue.left_in_round(), queue.deferred(), queue.remaining()),
             (198, 2, 201)
@@ -238,30 +172,12 @@ mod tests {
     }
 
     #[test]
-    fn a_guest_too_large_for_deferring_is_sent_in_order_of_address() {
-        let mut queue = PageQueue {
-            hot: PageSet::empty(0),
-            rewritten: PageSet::empty(0),
-            ..PageQueue::full(PAGES, false)
-        };
-        queue.defer_rewritten(&set(&[7, 100].into()));
-        assert_eq!(taken(&mut queue, 1000).len(), 300);
-        queue.defer_rewritten(&set(&[9].into()));
-        assert_eq!(taken(&mut queue, 1000), [9]);
-        assert_eq!(queue.next_round(set(&[3].into())), 1);
-        assert_eq!(taken(&mut queue, 1000), [3]);
-        // Interrupt the round with one page left, and merge the dirty log into the lent set.
-        queue.next_round(set(&[5].into()));
-        let mut lent = queue.lend().unwrap();
-        assert_eq!((queue.lend(), queue.remaining()), (None, 1));
-        lent.merge(&set(&[8, 9].into()));
-        assert_eq!(queue.next_round(lent), 2);
-        assert_eq!(taken(&mut queue, 1000), [5, 8, 9]);
-        assert_eq!(
-            PageQueue::full(PAGES, false).lend(),
-            None,
-            "one that is not too large"
-        );
+    fn the_set_of_a_dirty_log_is_reused_empty() {
+        let mut queue = PageQueue::full(PAGES, false);
+        queue.defer_rewritten(set(&[7, 100].into()));
+        assert_eq!(queue.take_spare(), Some(PageSet::empty(PAGES)));
+        queue.next_round(set(&[299].into()));
+        assert_eq!(queue.take_spare(), Some(PageSet::empty(PAGES)));
     }
 
     proptest! {
@@ -281,7 +197,7 @@ mod tests {
                     }
                     deferred.extend(rewritten.iter().copied().filter(|page| unsent.contains(page) && !sent.contains(page)));
                     seen_of_all.extend(rewritten.iter().copied());
-                    queue.defer_rewritten(&set(&rewritten));
+                    queue.defer_rewritten(set(&rewritten));
                     prop_assert_eq!(queue.deferred(), deferred.len() as u64);
                     prop_assert_eq!(queue.remaining(), (&(&unsent - &sent) | &seen_of_all).len() as u64);
                 }

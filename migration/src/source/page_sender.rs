@@ -16,9 +16,9 @@ use crate::rate_limiter::RateLimiter;
 use crate::transport::{FramedStream, Stream, StreamError};
 use crate::vm::SourceVm;
 
-/// Interval of hole queries in the first round, in pages. In later rounds the VM is queried once for each run of at
-/// least this length.
-const HOLE_QUERY_PAGES: u64 = 16;
+/// Interval of hole queries in partly allocated memory in the first round, in pages. In later rounds the VM is queried
+/// once for each run of at least this length.
+pub(super) const HOLE_QUERY_PAGES: u64 = 16;
 
 /// Pages to be sent.
 #[derive(Clone, Debug)]
@@ -28,8 +28,18 @@ pub(super) struct Job {
     pub capped: bool,
     /// Send the pages unencoded: the guest may be waiting for them, and the base for deltas is gone.
     pub uncompressed: bool,
-    /// Whether all pages are known to be zero. If so, they are not read, and their number is unlimited.
-    pub hole: bool,
+    pub content: Content,
+}
+
+/// What is known about the pages of a job before they are read.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Content {
+    /// Any page may be a hole.
+    Unknown,
+    /// All pages are zero. They are not read, and their number is unlimited.
+    Hole,
+    /// No page is a hole.
+    Allocated,
 }
 
 /// Waits until the rate limiter allows `bytes`, or until the migration is cancelled.
@@ -121,7 +131,7 @@ impl<'c, S: Stream> PageSender<'c, S> {
         let plan = (!job.uncompressed).then(|| encoder.plan()).flatten();
         // No page lists in a post-copy: the guest is running, so each page must be verified before it is placed.
         let allows_list = *page_lists && !job.uncompressed;
-        // Pages can be borrowed because TLS copies them. Checksums and encodings need a stable copy instead.
+        // Pages can be borrowed because TLS reads them once. Checksums and encodings need a stable copy instead.
         let is_borrowed = allows_list && *without_crc && plan.is_none() && vm.lends_pages();
         let mut borrowed = Vec::new();
         let mut add = |batch: &mut Batch, run: Run| match is_borrowed {
@@ -129,18 +139,17 @@ impl<'c, S: Stream> PageSender<'c, S> {
             false => batch.add(run, |first, out| vm.read_pages(first, out)),
         };
         for run in job.runs.iter().flat_map(|run| regions.split(*run)) {
-            if job.hole {
-                batch.add_zeros(run);
-                continue;
-            }
-            // Later rounds contain only pages that were written; but a long run may be memory that the guest has
-            // freed since, and reading it would allocate it again.
-            if job.round == 1 {
-                add_with_holes(batch, run, HOLE_QUERY_PAGES, vm, &mut add);
-            } else if run.count >= HOLE_QUERY_PAGES {
-                add_with_holes(batch, run, run.count, vm, &mut add);
-            } else {
-                add(batch, run);
+            match job.content {
+                Content::Hole => batch.add_zeros(run),
+                Content::Unknown if job.round == 1 => {
+                    add_with_holes(batch, run, HOLE_QUERY_PAGES, vm, &mut add)
+                }
+                // Later rounds contain only pages that were written; but a long run may be memory that the guest has
+                // freed since, and reading it would allocate it again.
+                Content::Unknown if run.count >= HOLE_QUERY_PAGES => {
+                    add_with_holes(batch, run, run.count, vm, &mut add)
+                }
+                Content::Unknown | Content::Allocated => add(batch, run),
             }
         }
         let mut batch_stats = match plan {

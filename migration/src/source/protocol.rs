@@ -16,6 +16,8 @@
 //! If the target supports it, the last round is not acknowledged: the state is saved while the last pages are on their
 //! way, and follows them, which saves the blackout a round trip.
 //!
+//! A round that is far from the switchover is followed by the next one without a wait (`overlap`).
+//!
 //! Once a switchover would be allowed, and again while only the disks delay it, the disks are flushed while the guest
 //! runs, and another round follows.
 //!
@@ -43,6 +45,7 @@
 
 mod discard;
 mod failure;
+mod overlap;
 mod progress;
 mod reconnect;
 mod state_transfer;
@@ -83,6 +86,8 @@ enum State {
     StartingDirtyLog,
     Sending,
     PeekingDirty,
+    AwaitingEarlierAck,
+    FetchingEarly,
     EndingStreams,
     AwaitingAck,
     FetchingDirty,
@@ -147,6 +152,7 @@ pub struct SourceProtocol {
     /// In a post-copy: the pages that the target is missing.
     missing: PageSet,
     missing_count: u64,
+    overlap: overlap::Overlap,
     discards: discard::Discards,
     link: reconnect::Link,
     /// Whether this round has sent pages that the target has not acknowledged yet.
@@ -202,6 +208,7 @@ impl SourceProtocol {
             post_copy: false,
             missing: PageSet::default(),
             missing_count: 0,
+            overlap: overlap::Overlap::default(),
             discards: discard::Discards::default(),
             link: reconnect::Link::default(),
             in_round: false,
@@ -267,12 +274,17 @@ impl SourceProtocol {
                 self.begin_round(now)
             }
             (State::Sending, Event::BatchSent(sent)) => self.on_batch_sent(now, sent),
-            (State::PeekingDirty, Event::DirtyPeeked(rewritten)) => self.on_dirty_peeked(now, &rewritten),
-            (State::EndingStreams, Event::StreamsEnded(sent)) => {
+            (State::PeekingDirty, Event::DirtyPeeked(rewritten)) => self.on_dirty_peeked(now, rewritten),
+            (State::AwaitingEarlierAck, Event::Received(Message::RoundAck(ack)))
+                if ack.round == self.round - 1 =>
+            {
+                self.on_batch_sent(now, Sent::default())
+            }
+            (State::FetchingEarly, Event::DirtyFetched(dirty)) => self.on_fetched_early(now, dirty),
+            (State::EndingStreams | State::SendingMissingSet, Event::StreamsEnded(sent)) => {
                 self.count(sent);
-                let mut actions = Vec::new();
-                self.end_round(now, &mut actions);
-                actions
+                self.overlap_next_round(now)
+                    .unwrap_or_else(|| self.end_round(now))
             }
             (State::AwaitingAck, Event::Received(Message::RoundAck(ack))) if ack.round == self.round => {
                 self.on_round_acknowledged(now)
@@ -289,12 +301,6 @@ impl SourceProtocol {
             (State::FinalDirtyLog, Event::DirtyFetched(dirty)) => {
                 self.queue.next_round(dirty);
                 self.send_final_pages(now)
-            }
-            (State::SendingMissingSet, Event::StreamsEnded(sent)) => {
-                self.count(sent);
-                let mut actions = Vec::new();
-                self.end_round(now, &mut actions);
-                actions
             }
             (State::Saving, Event::Saved { state, took }) => self.on_saved(state, took),
             (State::AwaitingReady, Event::Received(Message::Ready(ready))) => self.on_ready(now, &ready),
@@ -317,13 +323,10 @@ impl SourceProtocol {
         }
     }
 
-    /// The set to which the dirty log is added, if a second page set would be too large. Called before
-    /// [`Action::FetchDirty`]; the set returns with [`Event::DirtyFetched`].
+    /// An empty set to which the dirty log can be added, which saves allocating one. Called before
+    /// [`Action::FetchDirty`] or [`Action::PeekDirty`]; the set returns with their event.
     pub fn lend_page_set(&mut self) -> Option<PageSet> {
-        if self.discards.have_begun() {
-            return None;
-        }
-        self.queue.lend()
+        self.queue.take_spare()
     }
 
     /// Whether the VM was, or may have been, paused.
@@ -389,6 +392,7 @@ impl SourceProtocol {
             self.post_copy_unavailable = Some(why);
         }
         self.config.intent.post_copy &= can_post_copy;
+        self.overlap = overlap::Overlap::new(agreed);
         self.discards = discard::Discards::new(agreed.features);
         self.link = reconnect::Link::new(agreed.features, &ack.token);
         let mut actions = Vec::new();
@@ -441,16 +445,8 @@ impl SourceProtocol {
         let runs = self.queue.take(JOB_PAGES);
         if runs.is_empty() {
             debug_assert_eq!(self.queue.left_in_round(), 0, "a round ends when nothing is due");
-            actions.extend(self.padding());
-            if self.streams == 0 {
-                return self.end_round(now, actions);
-            }
-            self.state = State::EndingStreams;
-            actions.push(Action::EndStreams {
-                round: self.round,
-                last: self.has_paused(),
-            });
-            return;
+            let first = self.await_earlier_ack().or_else(|| self.fetch_early(now));
+            return actions.extend(first.unwrap_or_else(|| self.end_streams(now)));
         }
         self.state = State::Sending;
         actions.push(Action::SendBatch {
@@ -498,13 +494,25 @@ impl SourceProtocol {
         actions
     }
 
-    fn end_round(&mut self, now: Duration, actions: &mut Vec<Action>) {
-        if self.sends_state_early() {
-            return actions.extend(self.save(now));
+    fn end_streams(&mut self, now: Duration) -> Vec<Action> {
+        if self.streams == 0 {
+            return self.end_round(now);
         }
-        self.state = State::AwaitingAck;
+        self.state = State::EndingStreams;
+        let mut actions = self.padding();
+        actions.push(Action::EndStreams {
+            round: self.round,
+            last: self.has_paused(),
+        });
+        actions
+    }
+
+    fn end_round(&mut self, now: Duration) -> Vec<Action> {
+        if self.sends_state_early() {
+            return self.save(now);
+        }
         self.asked_at = now;
-        actions.extend([self.round_end(), Action::Receive]);
+        self.transition(State::AwaitingAck, [self.round_end(), Action::Receive])
     }
 
     fn round_end(&self) -> Action {
@@ -530,7 +538,9 @@ impl SourceProtocol {
             let elapsed = now.saturating_sub(self.connected_at);
             let late = convergence::past_deadline(elapsed, &self.config.intent).filter(|_| !self.in_time);
             if self.config.intent.post_copy && (late.is_some() || self.post_copy_requested) {
-                return self.begin_switchover(now, true);
+                return self
+                    .await_earlier_ack()
+                    .unwrap_or_else(|| self.begin_switchover(now, true));
             }
             if let Some(fault) = late {
                 return self.abort(fault);
@@ -553,13 +563,12 @@ impl SourceProtocol {
     /// require every page in it.
     fn should_peek_dirty(&self, now: Duration) -> bool {
         (self.round > 1 || self.allows_late_pages)
-            && self.queue.can_defer()
             && self.queue.left_in_round() > 0
             && now.saturating_sub(self.round_began) >= PEEK_DELAY
             && now.saturating_sub(self.peeked_at) >= self.peek_interval
     }
 
-    fn on_dirty_peeked(&mut self, now: Duration, rewritten: &PageSet) -> Vec<Action> {
+    fn on_dirty_peeked(&mut self, now: Duration, rewritten: PageSet) -> Vec<Action> {
         let took = now.saturating_sub(self.peeked_at);
         self.peek_interval = PEEK_INTERVAL_MIN.max(took * PEEK_INTERVAL_FACTOR);
         self.peeked_at = now;
@@ -608,6 +617,11 @@ impl SourceProtocol {
             carried,
             ..self.sample(now)
         };
+        self.apply_rules(now, sample)
+    }
+
+    /// Decides what follows the round that `sample` describes. The queue already holds the next round.
+    fn apply_rules(&mut self, now: Duration, sample: Sample) -> Vec<Action> {
         self.trend = self.trend.after(&sample);
         self.in_time = false;
         let decision = match convergence::decide(&sample, &self.trend, &self.config.intent) {

@@ -7,12 +7,11 @@
 //!  engine ──end_round──▶ when the queue is empty each worker sends StreamEnd on its stream ──▶ total sent
 //! ```
 //!
-//! The next free worker takes a job, so a page can travel on any stream. That is safe because a page is in one job per
-//! round, and no page of the next round is submitted before the target has acknowledged this one. A worker whose stream
+//! [`JobQueue`] assigns the jobs, so a page can travel on any stream. That is safe because a page is in one job per
+//! round, and the target writes no page of the next round before it has finished this one. A worker whose stream
 //! fails reports that once, and all workers stop. The streams are closed only when the pool is shut down, so that the
 //! target learns the reason for an abort from the control channel, and not from a broken stream.
 
-use std::collections::VecDeque;
 use std::sync::{Condvar, Mutex, MutexGuard, PoisonError, RwLock, RwLockReadGuard};
 use std::thread::{Builder, Scope};
 use std::time::{Duration, Instant};
@@ -22,6 +21,7 @@ use drover_proto::{ApiError, Code};
 
 use super::encoder::Encoder;
 use super::events::Sent;
+use super::job_queue::JobQueue;
 use super::page_sender::{Job, PageSender};
 use super::stream_stats::{AllStreamStats, RateMeter, StreamStats};
 use crate::codec::{Message, StreamEnd};
@@ -31,8 +31,6 @@ use crate::rate_limiter::RateLimiter;
 use crate::transport::{POLL_INTERVAL, Stream, StreamError};
 use crate::vm::SourceVm;
 
-/// Queued jobs per stream, so that no stream waits for the engine. The engine is woken only when half are left.
-const JOBS_PER_STREAM: usize = 4;
 /// Interval of progress reports while the engine waits for all streams.
 const REPORT_INTERVAL: Duration = Duration::from_millis(250);
 
@@ -45,18 +43,21 @@ pub(super) struct SenderPool<'a> {
     encoder: RwLock<Encoder>,
     stream_stats: &'a AllStreamStats<'a>,
     last_report: Mutex<LastReport>,
-    queue: Mutex<JobQueue>,
+    queue: Mutex<Shared>,
     /// Wakes the workers when a task is available.
     work: Condvar,
-    /// Wakes the engine when the queue has space for more jobs, or a worker has ended.
+    /// Wakes the workers that take no jobs at present.
+    reserve: Condvar,
+    /// Wakes the engine when the queue is half empty, or a worker has ended.
     done: Condvar,
 }
 
 #[derive(Default)]
-struct JobQueue {
-    jobs: VecDeque<Job>,
-    workers: usize,
-    /// Number of idle workers.
+struct Shared {
+    jobs: JobQueue,
+    /// The highest number of streams that have taken jobs at the same time.
+    used: u32,
+    /// Number of workers that wait for a job.
     idle: usize,
     /// The round that is being ended, and the number of workers that have ended it.
     ending: Option<StreamEnd>,
@@ -100,6 +101,7 @@ impl<'a> SenderPool<'a> {
             last_report: Mutex::default(),
             queue: Mutex::default(),
             work: Condvar::new(),
+            reserve: Condvar::new(),
             done: Condvar::new(),
         }
     }
@@ -114,6 +116,20 @@ impl<'a> SenderPool<'a> {
         self.encoder().begin_round(round);
     }
 
+    /// Lets the first `active` streams take jobs. `is_grouping`: each takes whole huge pages.
+    pub fn use_streams(&self, active: u32, is_grouping: bool) {
+        self.encoder().set_streams(active);
+        let mut queue = self.queue();
+        (queue.jobs.active, queue.jobs.is_grouping) = (active as usize, is_grouping);
+        queue.used = queue.used.max(active);
+        self.wake_workers();
+    }
+
+    fn wake_workers(&self) {
+        self.work.notify_all();
+        self.reserve.notify_all();
+    }
+
     fn encoder(&self) -> RwLockReadGuard<'_, Encoder> {
         self.encoder.read().unwrap_or_else(PoisonError::into_inner)
     }
@@ -125,6 +141,7 @@ impl<'a> SenderPool<'a> {
 
     /// Reports the progress; during pre-copy including the statistics of each stream. Called by the engine's thread.
     pub fn report(&self, mut progress: Progress) {
+        progress.streams = self.queue().used.max(1);
         let mut last_report = self.last_report.lock().unwrap_or_else(PoisonError::into_inner);
         last_report.progress = None;
         if progress.phase() == MigrationPhase::PreCopy {
@@ -178,28 +195,27 @@ impl<'a> SenderPool<'a> {
     where
         'env: 'scope,
     {
+        let stream = self.queue().jobs.add_stream();
         let worker = Builder::new().name("pages".to_owned());
         worker
-            .spawn_scoped(scope, move || self.work(sender))
+            .spawn_scoped(scope, move || self.work(stream, sender))
             .map_err(|error| {
                 ApiError::new(
                     Code::Internal,
                     format!("cannot start the thread of a page stream: {error}"),
                 )
             })?;
-        self.queue().workers += 1;
         Ok(())
     }
 
-    /// Queues a job for the next free worker; returns what was sent since the last call.
+    /// Queues a job; returns what was sent since the last call.
     pub fn submit(&self, job: Job) -> Result<Sent, StreamError> {
         let mut queue = self.queue();
-        while queue.jobs.len() >= queue.workers * JOBS_PER_STREAM {
+        while queue.jobs.is_full() {
             queue = self.wait(queue)?;
         }
         self.check(&queue)?;
-        queue.jobs.push_back(job);
-        if queue.idle > 0 {
+        if queue.jobs.push(job) && queue.idle > 0 {
             self.work.notify_one();
         }
         Ok(std::mem::take(&mut queue.sent))
@@ -209,8 +225,8 @@ impl<'a> SenderPool<'a> {
     pub fn end_round(&self, round: u32, last: bool) -> Result<Sent, StreamError> {
         let mut queue = self.queue();
         (queue.ending, queue.ended) = (Some(StreamEnd { round, last }), 0);
-        self.work.notify_all();
-        while queue.ended < queue.workers {
+        self.wake_workers();
+        while queue.ended < queue.jobs.streams() {
             queue = self.wait(queue)?;
         }
         self.check(&queue)?;
@@ -221,15 +237,15 @@ impl<'a> SenderPool<'a> {
     /// Tells all workers to exit.
     pub fn shutdown(&self) {
         self.queue().shut_down = true;
-        self.work.notify_all();
+        self.wake_workers();
         self.done.notify_all();
     }
 
-    fn queue(&self) -> MutexGuard<'_, JobQueue> {
+    fn queue(&self) -> MutexGuard<'_, Shared> {
         self.queue.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn check(&self, queue: &JobQueue) -> Result<(), StreamError> {
+    fn check(&self, queue: &Shared) -> Result<(), StreamError> {
         if self.control.is_cancelled() || queue.shut_down {
             return Err(StreamError::Cancelled);
         }
@@ -237,7 +253,7 @@ impl<'a> SenderPool<'a> {
     }
 
     /// Waits for a change of the queue, at most for `POLL_INTERVAL`.
-    fn wait<'b>(&'b self, queue: MutexGuard<'b, JobQueue>) -> Result<MutexGuard<'b, JobQueue>, StreamError> {
+    fn wait<'b>(&'b self, queue: MutexGuard<'b, Shared>) -> Result<MutexGuard<'b, Shared>, StreamError> {
         self.check(&queue)?;
         let waited = self.done.wait_timeout(queue, POLL_INTERVAL);
         let (queue, wait) = waited.unwrap_or_else(PoisonError::into_inner);
@@ -249,10 +265,10 @@ impl<'a> SenderPool<'a> {
         Ok(self.queue())
     }
 
-    fn work<S: Stream>(&self, mut sender: PageSender<'_, S>) {
+    fn work<S: Stream>(&self, stream: usize, mut sender: PageSender<'_, S>) {
         let mut ended = 0;
         loop {
-            let done = match self.next_task(ended, &sender) {
+            let done = match self.next_task(stream, ended, &sender) {
                 Task::Send(job) => self.send_with(&mut sender, &job),
                 Task::End(end) => {
                     ended = end.round;
@@ -283,7 +299,7 @@ impl<'a> SenderPool<'a> {
     /// Waits for a task. `ended` is the last round that this worker has ended. While the kernel is still sending the
     /// data of `sender`, the worker polls the socket. That progress keeps the control channel, on which the engine
     /// waits, from timing out.
-    fn next_task<S: Stream>(&self, ended: u32, sender: &PageSender<'_, S>) -> Task {
+    fn next_task<S: Stream>(&self, stream: usize, ended: u32, sender: &PageSender<'_, S>) -> Task {
         let mut unacknowledged = None;
         let mut queue = self.queue();
         loop {
@@ -291,8 +307,9 @@ impl<'a> SenderPool<'a> {
                 return Task::Exit;
             }
             if queue.failed.is_none() {
-                if let Some(job) = queue.jobs.pop_front() {
-                    if queue.jobs.len() == queue.workers * JOBS_PER_STREAM / 2 {
+                let (is_ending, was_half_empty) = (queue.ending.is_some(), queue.jobs.is_half_empty());
+                if let Some(job) = queue.jobs.pop(stream, is_ending) {
+                    if !was_half_empty && queue.jobs.is_half_empty() {
                         self.done.notify_all();
                     }
                     return Task::Send(job);
@@ -307,13 +324,77 @@ impl<'a> SenderPool<'a> {
             } else {
                 IDLE_WAKEUP_INTERVAL
             };
-            queue.idle += 1;
-            let waited = self.work.wait_timeout(queue, timeout);
+            let is_active = stream < queue.jobs.active;
+            let wakeup = if is_active { &self.work } else { &self.reserve };
+            queue.idle += usize::from(is_active);
+            let waited = wakeup.wait_timeout(queue, timeout);
             queue = waited.unwrap_or_else(PoisonError::into_inner).0;
-            queue.idle -= 1;
+            queue.idle -= usize::from(is_active);
         }
     }
 }
 
 /// Idle workers are woken when there is work; the timeout is only a safeguard.
 const IDLE_WAKEUP_INTERVAL: Duration = Duration::from_secs(1);
+
+#[cfg(test)]
+mod tests {
+    use std::os::unix::net::UnixStream;
+
+    use super::*;
+    use crate::pages::Run;
+    use crate::source::hole_merger::tests::SparseVm;
+    use crate::source::page_sender::Content;
+    use crate::transport::{FramedStream, IDLE_TIMEOUT};
+
+    #[test]
+    fn reserve_streams_end_each_round_without_taking_jobs() {
+        let (vm, regions, origin) = (SparseVm::default(), RegionEnds::new(&[]), Instant::now());
+        let control = Control::new(|_| {});
+        let (stats, limiter) = (AllStreamStats::new(&control, origin), RateLimiter::new(None));
+        let pool = SenderPool::new(
+            &vm,
+            &regions,
+            &limiter,
+            &control,
+            &stats,
+            Encoder::uncompressed(origin),
+        );
+        let job = |round, first| Job {
+            round,
+            runs: vec![Run { first, count: 64 }],
+            capped: true,
+            uncompressed: true,
+            content: Content::Hole,
+        };
+        // Returns the pages of the round, and the bytes of the second stream so far.
+        let send_round = |(round, active)| {
+            pool.use_streams(active, true);
+            let submit = |number: u64| pool.submit(job(round, number * 64)).unwrap().zero_pages;
+            let pages = (0..30).map(submit).sum::<u64>() + pool.end_round(round, false).unwrap().zero_pages;
+            (
+                pages,
+                RateMeter::default().read(&stats, 2, Duration::ZERO)[1].bytes,
+            )
+        };
+        let rounds = std::thread::scope(|scope| {
+            let _peers = [0, 1].map(|index| {
+                let (near, far) = UnixStream::pair().unwrap();
+                let stream = FramedStream::new(near, IDLE_TIMEOUT, &control).unwrap();
+                pool.spawn_worker(
+                    scope,
+                    PageSender::for_page_stream(stream, stats.get(index), false),
+                )
+                .unwrap();
+                far
+            });
+            let rounds = [(1, 1), (2, 2), (3, 1)].map(send_round);
+            pool.shutdown();
+            rounds
+        });
+        assert_eq!(
+            rounds,
+            [0, rounds[1].1, rounds[1].1].map(|bytes| (30 * 64, bytes))
+        );
+    }
+}

@@ -1,6 +1,6 @@
-//! The number of page streams that a source asks for.
+//! The number of page streams that a source begins with, and the number that it opens.
 //!
-//! A stream keeps a processor busy on either side. A few saturate most networks, so more are used only where both the
+//! A stream keeps a processor busy on either side. A few saturate most networks, so it begins with more only where the
 //! host and the guest are large: each one costs a TLS handshake, and memory that is taken from the delta cache. A
 //! high-latency link needs more streams for another reason: each has at most a socket buffer in flight.
 
@@ -14,7 +14,7 @@ use crate::handshake::STREAMS_MAX;
 
 /// Default number of streams, if the host has at least this many processors.
 const STREAMS_USUAL: u32 = 4;
-/// Maximum number of automatically chosen streams. More would leave no memory for the delta cache.
+/// Maximum number of streams that send from the start. More would leave no memory for the delta cache.
 const STREAMS_AUTO_MAX: u32 = 8;
 /// Processors required per stream to exceed `STREAMS_USUAL`, so that most processors are left to the guests.
 const PROCESSORS_PER_STREAM: u32 = 4;
@@ -34,6 +34,17 @@ pub(super) fn for_round_trip(streams: u32, round_trip: Duration) -> u32 {
     }
 }
 
+/// Guest memory per opened stream, in pages (1 GiB). A smaller guest is sent before more streams would be tried, and a
+/// VMM's memory limit, which covers its socket buffers, grows with the guest.
+const PAGES_PER_OPENED_STREAM: u64 = 1 << 18;
+
+/// Number of streams to open if an automatic number of `streams` sends from the start. The others are used while they
+/// raise the throughput. Half of the processors are left to the guests.
+pub(super) fn with_reserve(streams: u32, processors: u32, pages: u64) -> u32 {
+    let by_guest = u32::try_from(pages / PAGES_PER_OPENED_STREAM).unwrap_or(u32::MAX);
+    by_guest.min(processors / 2).min(STREAMS_MAX).max(streams)
+}
+
 /// Number of processors that this process may use.
 pub fn processors() -> u32 {
     let count = thread::available_parallelism().map_or(1, NonZero::get);
@@ -45,7 +56,7 @@ pub fn streams(options: &MigrationOptions) -> u32 {
     streams_for(options, u64::MAX)
 }
 
-/// Number of page streams to ask for: as chosen by the user, else by the number of processors and the guest's number
+/// Number of page streams to begin with: as chosen by the user, else by the number of processors and the guest's number
 /// of `pages`. With 0 the control channel carries the pages, which equals a single encrypted stream.
 pub fn streams_for(options: &MigrationOptions, pages: u64) -> u32 {
     let wanted = match options.streams {
@@ -88,5 +99,18 @@ mod tests {
     #[test]
     fn a_small_guest_keeps_four_streams_on_a_large_host() {
         assert_eq!([1, 16, 32, 64].map(|gib| automatic(256, gib * GIB)), [4, 4, 8, 8]);
+    }
+
+    #[test]
+    fn reserve_streams_need_a_large_host_and_a_large_guest() {
+        assert_eq!(
+            [4, 16, 64, 256].map(|processors| with_reserve(4, processors, 1024 * GIB)),
+            [4, 8, 32, 32]
+        );
+        assert_eq!(
+            [1, 16, 64].map(|gib| with_reserve(4, 256, gib * GIB)),
+            [4, 16, 32]
+        );
+        assert_eq!(with_reserve(0, 1, 1024 * GIB), 0);
     }
 }

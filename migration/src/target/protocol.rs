@@ -8,8 +8,8 @@
 //!
 //! Pages arrive on the control channel or, if negotiated, on page streams. A round is over when the control channel
 //! delivers `RoundEnd` *and* every page stream has ended its part and was written; only then is it acknowledged, and
-//! only then may a page be sent again. So no older content of a page can overwrite a newer one, on whichever stream
-//! they travel.
+//! only then is a page of the next round accepted. So no older content of a page can overwrite a newer one, on whichever
+//! stream they travel.
 //!
 //! In an upgrade the memory itself was passed with the control channel. It is taken over as soon as the hello is
 //! accepted, before the source pauses; no page may arrive, and the only round is the empty one after the pause, which
@@ -49,6 +49,10 @@ const REPORT_INTERVAL: Duration = Duration::from_millis(100);
 pub const ROUNDS_ACCEPTED_MAX: u32 = 16 * convergence::ROUNDS_MAX;
 /// Maximum length of the dirty tracker's name in the receipt, in bytes.
 const TRACKER_BYTES_MAX: usize = 16;
+const _: () = assert!(
+    handshake::STREAMS_MAX <= u32::BITS,
+    "each stream has a bit in a mask"
+);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum State {
@@ -342,6 +346,13 @@ impl TargetProtocol {
                 self.round
             ))),
         }
+    }
+
+    /// Whether a frame from this page stream belongs to the next round, and must wait until the current one is over.
+    pub(super) fn is_stream_ahead(&self, stream: u32) -> bool {
+        self.state == State::Receiving
+            && self.has_feature(feature::OVERLAPPING_ROUNDS)
+            && self.streams_ended & 1_u32.checked_shl(stream).unwrap_or(0) != 0
     }
 
     /// A page stream has failed. Returns whether the migration continues: in a post-copy the rest is requested over

@@ -39,6 +39,8 @@ pub(super) struct PageReceivers<'a> {
     /// Signalled when a stream has ended its part of the round, or failed. In a post-copy, also on a page fault and
     /// when a page is placed.
     pub(super) changed: Condvar,
+    /// Signalled when a round is over.
+    round_over: Condvar,
     pub(super) control: &'a Control,
     pub(super) origin: Instant,
     timeout: Duration,
@@ -67,6 +69,7 @@ impl<'a> PageReceivers<'a> {
             regions,
             protocol: Mutex::new(protocol),
             changed: Condvar::new(),
+            round_over: Condvar::new(),
             control,
             origin,
             timeout,
@@ -85,7 +88,25 @@ impl<'a> PageReceivers<'a> {
 
     /// Passes an event to the protocol.
     pub fn handle<'f>(&self, event: Event<'f>) -> Vec<Action<'f>> {
-        self.protocol().handle(self.origin.elapsed(), event)
+        let ends_round = matches!(event, Event::Received(Frame::Message(Message::RoundEnd(_)), _));
+        let actions = self.protocol().handle(self.origin.elapsed(), event);
+        if ends_round {
+            self.round_over.notify_all();
+        }
+        actions
+    }
+
+    /// Locks the protocol for a frame of a page stream. A stream that is a round ahead first waits for the others.
+    fn protocol_for_stream(&self, index: u32) -> Result<MutexGuard<'_, TargetProtocol>, StreamError> {
+        let mut protocol = self.protocol();
+        while protocol.is_stream_ahead(index) {
+            let waited = self.round_over.wait_timeout(protocol, POLL_INTERVAL);
+            protocol = waited.unwrap_or_else(PoisonError::into_inner).0;
+            if let Some(error) = PageStreamMonitor(self).stop_reason() {
+                return Err(error);
+            }
+        }
+        Ok(protocol)
     }
 
     /// Spawns a reader thread for a page stream.
@@ -248,9 +269,9 @@ impl<'a> PageReceivers<'a> {
                 Frame::Message(Message::StreamEnd(end)) => Some(*end),
                 _ => None,
             };
-            let actions = self
-                .protocol()
-                .stream(self.origin.elapsed(), index, frame, bytes)?;
+            let actions =
+                self.protocol_for_stream(index)?
+                    .stream(self.origin.elapsed(), index, frame, bytes)?;
             for action in actions {
                 match action {
                     Action::Write { runs, data } => self.write(runs, data)?,

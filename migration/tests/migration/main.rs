@@ -14,6 +14,7 @@ mod faults;
 mod forecast;
 mod handover;
 mod joined;
+mod large_guests;
 mod lies;
 mod post_copy;
 mod post_copy_requests;

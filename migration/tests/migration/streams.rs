@@ -1,7 +1,7 @@
 //! Tests of multiple page streams: with and without TLS, with unknown peers, and with streams that break or stall.
 
 use std::io::{Read, Write};
-use std::net::{SocketAddr, TcpStream};
+use std::net::{Shutdown, SocketAddr, TcpListener, TcpStream};
 use std::os::fd::AsRawFd;
 use std::os::unix::net::UnixStream;
 use std::sync::{Arc, Mutex, Weak, mpsc};
@@ -30,7 +30,7 @@ const SHORT: Duration = Duration::from_millis(60);
 #[test]
 fn a_busy_guest_is_migrated_over_several_streams_encrypted_or_not() {
     let cluster = Cluster::new();
-    for (streams, plaintext) in [(3, false), (3, true), (1, true), (16, false)] {
+    for (streams, plaintext) in [(3, false), (3, true), (1, true), (32, false)] {
         let (source_vm, target_vm) = (filled_vm(), FakeVm::new(PAGES));
         let (outcome, received) = cluster.migrate(
             (&source_vm, &target_vm),
@@ -104,6 +104,35 @@ fn damaged_or_missing_content_of_a_page_list_ends_the_attempt() {
             }
         }
     }
+}
+
+#[test]
+fn a_damaged_tls_record_in_guest_memory_ends_the_attempt() {
+    let corrupting = |way, target| {
+        if way == ConnectionKind::Control {
+            return target;
+        }
+        let relay = TcpListener::bind("127.0.0.1:0").unwrap();
+        let addr = relay.local_addr().unwrap();
+        thread::spawn(move || {
+            let (near, far) = (relay.accept().unwrap().0, TcpStream::connect(target).unwrap());
+            thread::scope(|scope| {
+                scope.spawn(|| std::io::copy(&mut &far, &mut &near));
+                carry(&near, &far, Trouble::CorruptAt(IN_BATCH), &mpsc::channel().1);
+                let _ = far.shutdown(Shutdown::Both);
+            });
+        });
+        addr
+    };
+    let (source_vm, target_vm) = (dense_vm(), FakeVm::new(PAGES));
+    target_vm.lock().filled_pages = Some(0);
+    let (vms, params) = ((&source_vm, &target_vm), uncompressed(2, false));
+    let (outcome, received) =
+        Cluster::new().migrate_by(vms, &params, &target_params(false), &quiet(), corrupting);
+    assert!(matches!(outcome, Outcome::FailedRunning(_)), "{outcome:?}");
+    let fault = received.unwrap_err();
+    assert!(fault.message.contains("cannot decrypt"), "{fault}");
+    assert_eq!(target_vm.lock().restored, None);
 }
 
 #[test]
@@ -219,7 +248,7 @@ enum Trouble {
 }
 
 /// Forwards bytes from `from` to `to` and injects `trouble`. A stall keeps both sockets open until `end` is signalled.
-fn carry(mut from: UnixStream, mut to: UnixStream, trouble: Trouble, end: &mpsc::Receiver<()>) {
+fn carry(mut from: impl Read, mut to: impl Write, trouble: Trouble, end: &mpsc::Receiver<()>) {
     let (mut carried, mut buffer) = (0, [0; 4096]);
     loop {
         if matches!(trouble, Trouble::StallAfter(at) if carried >= at) {

@@ -13,12 +13,12 @@ use std::time::{Duration, Instant};
 
 use drover_migration::convergence::Costs;
 use drover_migration::disks::Mirror;
-use drover_migration::handshake::STREAMS_MAX;
 use drover_migration::source::{self, ConnectionKind, Outcome, Params};
 use drover_migration::transport::{self, IDLE_TIMEOUT, SpareSocket, Stream, connect_local, pass_memory};
 use drover_migration::vm::{Layout, PageSet, SourceVm};
 use drover_migration::{Control, vm};
 use drover_pki::{Credentials, host_dns};
+use drover_proto::fd_passing::Kind;
 use drover_proto::v1::StartOutgoingRequest;
 use drover_proto::{ApiError, Code, LOCAL_PREFIX};
 use tracing::info;
@@ -141,6 +141,18 @@ impl SourceVm for Source<'_> {
         self.machine.built().memory().hole_length(first, count)
     }
 
+    fn is_allocated(&self, first: u64, count: u64) -> bool {
+        self.machine.built().memory().is_allocated(first, count)
+    }
+
+    /// The control channel and moving disks have taken their sockets by now. An older agent passes 17 in all.
+    fn streams_max(&self) -> u32 {
+        let sockets = sandbox::passed_fds().map(|passed| passed.count(Kind::Tcp, self.migration));
+        sockets
+            .and_then(|count| count.try_into().ok())
+            .unwrap_or(u32::MAX)
+    }
+
     fn costs(&self) -> Costs {
         self.machine.built().switchover_costs()
     }
@@ -220,19 +232,13 @@ pub(super) fn must_flush(request: &StartOutgoingRequest) -> bool {
 
 fn params(machine: &Machine, request: &StartOutgoingRequest) -> Params {
     let config = machine.config();
-    let mut options = request.options.unwrap_or_default();
-    let streams = source::streams_for(&options, machine.built().memory().pages());
-    if !request.disk_slots.is_empty() && streams == STREAMS_MAX {
-        // The disks take one of the sockets that the agent passes.
-        options.streams = STREAMS_MAX - 1;
-    }
     Params {
         migration: request.migration.clone(),
         vm: config.vm.clone(),
         from_host: config.host.clone(),
         source_epoch: config.epoch,
         target_epoch: request.target_epoch,
-        options,
+        options: request.options.unwrap_or_default(),
         device_model: machine.built().device_model(),
         cpu_profile: config.cpu_profile.name().to_owned(),
         cpu_vendor: machine.built().cpu_vendor(),

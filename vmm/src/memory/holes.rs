@@ -54,6 +54,12 @@ pub fn is_known_hole(file: &File, first: u64, count: u64) -> bool {
     count > 0 && cached::pages(file, first.saturating_mul(PAGE), count.saturating_mul(PAGE)) == Some(0)
 }
 
+/// Whether the kernel confirms that none of these pages is a hole. Unlike `SEEK_HOLE`, this takes no lock of the file and
+/// looks at no other pages. Never before Linux 6.5.
+pub(super) fn is_known_allocated(file: &File, first: u64, count: u64) -> bool {
+    cached::pages(file, first.saturating_mul(PAGE), count.saturating_mul(PAGE)) == Some(count)
+}
+
 /// Number of these pages that take memory. Before Linux 6.5 those that contain only zeroes are not counted.
 pub(crate) fn allocated_pages(file: &File, first: u64, count: u64) -> u64 {
     cached::pages(file, first * PAGE, count * PAGE).unwrap_or_else(|| pages_with_content(file, first, count))
@@ -210,5 +216,16 @@ mod tests {
         assert_eq!(zero_ahead(file, 0, 256), 40);
         assert_eq!(zero_ahead(file, 40, 5), 0);
         assert_eq!(zero_ahead(file, 250, 20), 20, "beyond its end");
+    }
+
+    #[test]
+    fn a_range_with_a_hole_is_not_allocated() {
+        for huge_pages in [false, true] {
+            let memory = Memory::new(2 * HUGE_PAGE, huge_pages).unwrap();
+            memory.write_pages(0, &vec![7; 512 * PAGE_SIZE]).unwrap();
+            let has_cachestat = is_known_hole(memory.file(), 512, 512);
+            assert_eq!(memory.is_allocated(64, 448), has_cachestat);
+            assert!(!memory.is_allocated(64, 449));
+        }
     }
 }

@@ -25,13 +25,14 @@ use drover_proto::{ApiError, Code};
 use nix::errno::Errno;
 use nix::fcntl::{FallocateFlags, FcntlArg, OFlag, fallocate, fcntl};
 use nix::sys::mman::{ProtFlags, mprotect};
-use vm_memory::bitmap::{AtomicBitmap, Bitmap};
+use vm_memory::bitmap::Bitmap;
 use vm_memory::{
     Bytes, FileOffset, GuestAddress, GuestMemoryBackend, GuestMemoryMmap, GuestMemoryRegion, GuestRegionMmap,
     MemoryRegionAddress,
 };
 
 use self::backing::PAGE;
+pub use self::write_marks::WriteMarks;
 
 pub mod backing;
 mod collapse;
@@ -42,6 +43,7 @@ pub mod sigbus;
 pub mod slots;
 pub mod uffd;
 mod userfault;
+mod write_marks;
 
 /// End of the memory below 4 GiB, and start of the hole.
 pub const HOLE_START: u64 = 3 << 30;
@@ -60,8 +62,12 @@ pub const KVM_PAGES: Range<u64> = 0xfeff_c000..0xff00_0000;
 /// the blackout, and at this size its 512 KiB stay in a processor's second-level cache.
 const PIECE_BYTES_MAX: u64 = 16 << 30;
 
+/// Number of locks for allocating huge pages. The streams of a migration work on neighbouring huge pages, far fewer than
+/// these, so they share no lock.
+const ALLOCATION_LOCKS: usize = 1024;
+
 /// The guest's memory for `vm-memory`.
-pub type Mapped = GuestMemoryMmap<AtomicBitmap>;
+pub type Mapped = GuestMemoryMmap<WriteMarks>;
 
 /// The guest's memory.
 #[derive(Debug)]
@@ -74,7 +80,7 @@ pub struct Memory {
     bytes: u64,
     huge_pages: bool,
     /// Held while a huge page is allocated, chosen by its number: two streams would each clear one, and one would be thrown away.
-    allocating: [Mutex<()>; 16],
+    allocating: Vec<Mutex<()>>,
     /// Whether an access to a hole waits for its page.
     catches_missing: AtomicBool,
     /// Whether discarding pages is blocked; read-locked while pages are discarded.
@@ -266,7 +272,7 @@ impl Memory {
             layout,
             bytes,
             huge_pages,
-            allocating: Default::default(),
+            allocating: (0..ALLOCATION_LOCKS).map(|_| Mutex::default()).collect(),
             catches_missing: AtomicBool::new(false),
             discard_blocked: RwLock::new(false),
         })
@@ -317,11 +323,11 @@ impl Memory {
     }
 
     /// The mapped pieces, in the order of [`Self::pieces`].
-    pub fn regions(&self) -> impl Iterator<Item = &GuestRegionMmap<AtomicBitmap>> {
+    pub fn regions(&self) -> impl Iterator<Item = &GuestRegionMmap<WriteMarks>> {
         self.mapped.iter()
     }
 
-    fn region(&self, index: usize) -> &GuestRegionMmap<AtomicBitmap> {
+    fn region(&self, index: usize) -> &GuestRegionMmap<WriteMarks> {
         self.mapped.iter().nth(index).expect("every piece is mapped")
     }
 
@@ -340,9 +346,9 @@ impl Memory {
     }
 
     /// The memory of the pages from `first` on, at most `count`, up to the end of their piece. The guest may write to it at
-    /// any time: it is only for copying, and for tests whose result a later write may outdate.
+    /// any time: it is only for copying or encrypting, and for tests whose result a later write may outdate.
     #[allow(unsafe_code, reason = "TLS encrypts from a slice")]
-    pub(crate) fn borrow_pages(&self, first: u64, count: u64) -> Result<&[u8], ApiError> {
+    pub fn borrow_pages(&self, first: u64, count: u64) -> Result<&[u8], ApiError> {
         let Some(&(index, offset, len)) = self.ranges(first, count)?.first() else {
             return Ok(&[]);
         };
@@ -407,7 +413,7 @@ impl Memory {
 
     /// Maps a range that was never written, if huge pages are wanted; returns whether the range is mapped. The file does not
     /// tell whether the kernel follows the advice, so this is also done on hosts that give only small pages.
-    fn allocate_huge(&self, region: &GuestRegionMmap<AtomicBitmap>, offset: u64, len: usize) -> bool {
+    fn allocate_huge(&self, region: &GuestRegionMmap<WriteMarks>, offset: u64, len: usize) -> bool {
         // While missing pages are caught, mapping a hole would wait for its page.
         let is_possible = self.huge_pages && !self.catches_missing.load(Ordering::SeqCst);
         let lock = &self.allocating[(offset / backing::HUGE_PAGE) as usize % self.allocating.len()];
@@ -439,7 +445,7 @@ impl Memory {
             part.bitmap().mark_dirty(0, part.len());
             // SAFETY: the range is mapped and allocated for as long as `self` lives. No vCPU and no device runs yet, and the
             // streams write different pages. A source that sends a page on two streams at once garbles bytes that this
-            // process only copies and hashes.
+            // process only copies, hashes, or reads with bounds checks.
             fill(unsafe { std::slice::from_raw_parts_mut(part.ptr_guard_mut().as_ptr(), part.len()) });
         }
         true
@@ -450,6 +456,11 @@ impl Memory {
     pub fn hole_length(&self, first: u64, count: u64) -> u64 {
         // The file has the pages in the order of their numbers.
         holes::length_at(self.file(), first, count)
+    }
+
+    /// Whether the kernel confirms that none of these pages is a hole. Never before Linux 6.5.
+    pub fn is_allocated(&self, first: u64, count: u64) -> bool {
+        holes::is_known_allocated(self.file(), first, count)
     }
 
     /// Makes pages read as zero and frees their memory. Pages that the VMM never wrote are skipped, so this is meant
@@ -473,7 +484,7 @@ impl Memory {
         Ok(())
     }
 
-    fn punch(&self, region: &GuestRegionMmap<AtomicBitmap>, offset: u64, len: u64) -> Result<(), ApiError> {
+    fn punch(&self, region: &GuestRegionMmap<WriteMarks>, offset: u64, len: u64) -> Result<(), ApiError> {
         punch_hole(region, offset, len).map_err(|error| memory_error("punch", error))?;
         // They are holes now: later writes go through the file again.
         let (offset, len) = (usize::try_from(offset), usize::try_from(len));
@@ -511,7 +522,7 @@ impl Memory {
     /// Clears the marks of pages written by the VMM.
     pub fn forget_written(&self) {
         for region in self.mapped.iter() {
-            (**region).bitmap().reset();
+            (**region).bitmap().drain(|_, _| {});
         }
     }
 
@@ -519,20 +530,17 @@ impl Memory {
     /// marks.
     pub fn fetch_written(&self, into: &mut PageSet) {
         let mut first = 0;
-        for (index, piece) in self.pieces.iter().enumerate() {
-            into.merge_at(first, &self.take_written(index), piece.len / PAGE);
-            first += piece.len / PAGE;
+        for region in self.mapped.iter() {
+            (**region)
+                .bitmap()
+                .drain(|page, word| into.merge_at(first + page, &[word], 64));
+            first += region.len() / PAGE;
         }
-    }
-
-    /// Returns the marks of one of [`Self::pieces`] as a bitmap, and clears them.
-    pub(crate) fn take_written(&self, piece: usize) -> Vec<u64> {
-        (**self.region(piece)).bitmap().get_and_reset()
     }
 }
 
 /// Makes whole pages of `region`, `len` bytes from `offset` on, a hole of its file.
-pub(crate) fn punch_hole(region: &GuestRegionMmap<AtomicBitmap>, offset: u64, len: u64) -> io::Result<()> {
+pub(crate) fn punch_hole(region: &GuestRegionMmap<WriteMarks>, offset: u64, len: u64) -> io::Result<()> {
     let file = region.file_offset().expect("every region is a piece of the file");
     let signed = |value: u64| i64::try_from(value).map_err(io::Error::other);
     let mode = FallocateFlags::FALLOC_FL_PUNCH_HOLE | FallocateFlags::FALLOC_FL_KEEP_SIZE;
@@ -556,7 +564,7 @@ struct Run {
 
 /// The range of pages from `at` on, before `end`, that the VMM either wrote completely or not at all; at least one
 /// page.
-fn written_run(region: &GuestRegionMmap<AtomicBitmap>, at: u64, end: u64) -> Run {
+fn written_run(region: &GuestRegionMmap<WriteMarks>, at: u64, end: u64) -> Run {
     let bitmap = (**region).bitmap();
     let is_written = |at: u64| usize::try_from(at).is_ok_and(|offset| bitmap.dirty_at(offset));
     let (written, mut stop) = (is_written(at), at + PAGE);
@@ -570,7 +578,7 @@ fn written_run(region: &GuestRegionMmap<AtomicBitmap>, at: u64, end: u64) -> Run
 }
 
 /// Writes to the file behind `region`.
-fn fill(region: &GuestRegionMmap<AtomicBitmap>, at: u64, data: &[u8]) -> io::Result<()> {
+fn fill(region: &GuestRegionMmap<WriteMarks>, at: u64, data: &[u8]) -> io::Result<()> {
     let behind = region.file_offset().expect("every region is a piece of the file");
     let offset = usize::try_from(at).map_err(io::Error::other)?;
     behind.file().write_all_at(data, behind.start() + at)?;

@@ -5,7 +5,8 @@
 //! sender: only the user who started this VMM, and root, are accepted. The user of a descriptor checks whether it is
 //! the right kind of file.
 //!
-//! A repeated name replaces the earlier descriptors; for migrations only the sockets of the latest are kept, and for
+//! A repeated name replaces the earlier descriptors, except that a migration's sockets come in two messages.
+//! For migrations only the sockets of the latest are kept, and for
 //! snapshots and backups only the files of the latest. Everything is limited, so an agent that sends too much is refused
 //! and uses no more descriptors.
 
@@ -17,6 +18,7 @@ use std::path::Path;
 use std::sync::{Condvar, Mutex, MutexGuard};
 use std::time::Duration;
 
+use drover_migration::handshake::STREAMS_MAX;
 use drover_migration::transport::receive_descriptors;
 use drover_proto::fd_passing::{ACCEPTED, COUNT_MAX, Kind, MESSAGE_BYTES_MAX, decode};
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
@@ -30,6 +32,8 @@ use super::Thread;
 const NAMES_MAX: usize = 64;
 /// Most descriptors of `/dev/net/tun` that lie ready.
 const TUNS_MAX: usize = 64;
+/// Most sockets of a migration: for its page streams, its control channel and its disks.
+const SOCKETS_MAX: usize = STREAMS_MAX as usize + 2;
 /// Time limit for the agent's message, which it sends immediately; its host may be slow.
 const MESSAGE_TIMEOUT_MS: u16 = 10_000;
 /// Delay after a failure to accept, which may repeat.
@@ -95,8 +99,10 @@ impl PassedFds {
             return Err(("the limit of unused descriptors is reached", descriptors));
         }
         let entry = table.entry(key).or_default();
-        if kind != Kind::Tun {
-            entry.clear();
+        match kind {
+            Kind::Tun => {}
+            Kind::Tcp => entry.truncate(SOCKETS_MAX.saturating_sub(descriptors.len())),
+            _ => entry.clear(),
         }
         entry.extend(descriptors);
         entry.truncate(TUNS_MAX);
@@ -114,6 +120,13 @@ impl PassedFds {
             table.remove(&key);
         }
         taken
+    }
+
+    /// Number of unused descriptors of this name.
+    pub fn count(&self, kind: Kind, name: &str) -> usize {
+        self.table()
+            .get(&(kind, name.to_owned()))
+            .map_or(0, VecDeque::len)
     }
 
     /// All descriptors of this name in their order, which are the caller's from now on.
@@ -330,5 +343,14 @@ mod tests {
         assert!(say(b"hello there", 1).contains("no message"));
         assert!(passed_fds.take(Kind::File, "/pool/a").is_some());
         assert!(passed_fds.take(Kind::File, "/pool/b").is_none());
+    }
+
+    #[test]
+    fn sockets_of_a_migration_add_up_to_a_limit() {
+        let passed_fds = passed_fds();
+        for expected in [17, 34, 34] {
+            passed_fds.add(Kind::Tcp, "m1", (0..COUNT_MAX).map(|_| descriptor()).collect());
+            assert_eq!(passed_fds.count(Kind::Tcp, "m1"), expected);
+        }
     }
 }

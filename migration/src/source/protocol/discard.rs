@@ -60,7 +60,7 @@ impl Discards {
     }
 
     /// Whether the missing set has taken the place of the page queue.
-    pub(super) fn have_begun(&self) -> bool {
+    fn have_begun(&self) -> bool {
         self.passes > 0
     }
 
@@ -108,7 +108,9 @@ impl SourceProtocol {
 
     pub(super) fn on_outdated_fetched(&mut self, now: Duration, dirty: PageSet) -> Vec<Action> {
         if self.discards.have_begun() {
-            return self.send_discards(now, &dirty);
+            let actions = self.send_discards(now, &dirty);
+            self.queue.keep_spare(dirty);
+            return actions;
         }
         self.queue.next_round(dirty);
         let unsent = self.queue.take_all();
