@@ -108,6 +108,8 @@ pub struct Echo {
 struct Seen {
     echoes: Vec<Echo>,
     damaged: u32,
+    /// Requests to add to the next burst.
+    extra: u32,
 }
 
 /// Sends echo requests to the guest and writes down what comes back.
@@ -167,6 +169,11 @@ impl Pinger {
             over,
             threads: vec![sender, receiver],
         }
+    }
+
+    /// Sends `count` more requests at once.
+    pub fn add_burst(&self, count: u32) {
+        self.seen.lock().unwrap().extra += count;
     }
 
     /// All echoes so far, in the order in which they were sent.
@@ -232,7 +239,8 @@ fn send(socket: &OwnedFd, id: u16, every: Duration, burst: u32, seen: &Mutex<See
     let to = SockaddrIn::from(std::net::SocketAddrV4::new(GUEST, 0));
     let mut next = Instant::now();
     while !over.load(Ordering::Relaxed) {
-        for _ in 0..burst {
+        let extra = std::mem::take(&mut seen.lock().unwrap().extra);
+        for _ in 0..burst + extra {
             let mut seen = seen.lock().unwrap();
             let Ok(sequence) = u16::try_from(seen.echoes.len()) else {
                 return;

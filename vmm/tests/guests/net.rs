@@ -63,7 +63,10 @@ fn a_guest_answers_echoes_through_its_tap_and_interrupts_arrive() {
     needs_lan!();
     let world = World::new();
     let (machine, pinger) = answering(&world, EVERY, 1);
-    pinger.await_answers(100);
+    pinger.await_answers(50);
+    // More than the guest's rings hold, as after a stall of the host.
+    pinger.add_burst(150);
+    pinger.await_answers(200);
     assert_alive(&machine);
     let outside = Outside::of(&pinger.stop());
     println!("{outside:?}\n{}", text(machine.console()));

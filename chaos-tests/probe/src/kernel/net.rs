@@ -97,6 +97,11 @@ impl Net {
     fn step(&mut self) -> NetSecond {
         let (received, answered) = (self.nic.receive.offered, self.nic.transmit.offered);
         for _ in 0..BATCH {
+            // A request stays in its ring until there is room for the answer, so that only the VMM can lose an echo.
+            while self.nic.transmit.pop_used().is_some() {}
+            if self.nic.transmit.in_progress() == SIZE {
+                break;
+            }
             let Some((slot, written)) = self.nic.receive.pop_used() else {
                 break;
             };
@@ -116,7 +121,7 @@ impl Net {
         }
     }
 
-    /// Offers the answer to the frame in `slot`, if it gets one and a buffer for it is free.
+    /// Offers the answer to the frame in `slot`, if it gets one. A transmit buffer must be free.
     fn answer(&mut self, slot: u16, written: u64) {
         let mut frame = [0u8; FRAME_MAX];
         let len = written.saturating_sub(HEADER).min(FRAME_MAX as u64) as usize;
@@ -128,10 +133,6 @@ impl Net {
         let Some(len) = self.responder.answer(&frame[..len], &mut reply) else {
             return;
         };
-        while self.nic.transmit.pop_used().is_some() {}
-        if self.nic.transmit.in_progress() == SIZE {
-            return;
-        }
         // Buffers come back in the order in which they went.
         let slot = self.nic.transmit.offered % SIZE;
         let to = buffer(&self.nic.transmit, slot) + HEADER;
