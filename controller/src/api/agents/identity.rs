@@ -22,7 +22,7 @@ pub(crate) fn is_known_as(
     check_host_ids(state, host, boot_id, "").map_err(|_| not_registered(host))
 }
 
-/// Refuses a certificate that was issued before its host was removed. A host that returns needs a new one.
+/// Refuses a certificate that its host's removal has revoked. A host that returns needs a new one.
 ///
 /// The leader repeats this check, because a follower may not have applied the removal yet.
 pub(crate) fn refuse_removed(state: &State, caller: &Caller) -> Result<(), ApiError> {
@@ -30,7 +30,7 @@ pub(crate) fn refuse_removed(state: &State, caller: &Caller) -> Result<(), ApiEr
     let (Some(issued_s), Some(removed_ms)) = (caller.issued_s, state.removed_ms(name)) else {
         return Ok(());
     };
-    if issued_s >= removed_ms / 1_000 {
+    if !state.is_host_certificate_revoked(name, issued_s) {
         return Ok(());
     }
     let message = format!(

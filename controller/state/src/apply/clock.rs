@@ -109,7 +109,8 @@ impl State {
             .iter()
             .filter(|(name, _)| self.hosts.contains_key(*name));
         let rejoined: Vec<_> = rejoined
-            .map(|(name, time_ms)| (name.clone(), new(*time_ms).min(*time_ms)))
+            .filter(|(_, removed)| new(removed.removed_ms) > removed.removed_ms)
+            .map(|(name, removed)| (name.clone(), removed.clone()))
             .collect();
         self.visit_times(|time_ms| *time_ms = new(*time_ms));
         self.removed_hosts.extend(rejoined);
@@ -178,7 +179,7 @@ impl State {
         self.backups.tasks.update_all(|task| visit(&mut task.retry_ms));
         self.events.update_all(|event| visit(&mut event.time_ms));
         let mut times = Vec::new();
-        times.extend(self.removed_hosts.values_mut());
+        times.extend(self.removed_hosts.values_mut().map(|host| &mut host.removed_ms));
         times.extend(self.recovery.as_mut().map(|recovery| &mut recovery.since_ms));
         times.extend(self.users.values_mut().map(|user| &mut user.created_ms));
         times.extend(self.tokens.values_mut().map(|token| &mut token.created_ms));

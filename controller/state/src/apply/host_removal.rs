@@ -2,7 +2,9 @@
 //!
 //! Abandoned volumes and snapshots lose their records. Their files stay, so a disk that has survived still has them.
 
-use drover_proto::v1::{CommandResponse, Host, HostSpec, HostState, Reason, RemoveHostRequest, Volume};
+use drover_proto::v1::{
+    CommandResponse, Host, HostSpec, HostState, Reason, RemoveHostRequest, RemovedHost, Volume,
+};
 use drover_proto::{ApiError, Code, text};
 
 use super::{Applied, Tx, reason};
@@ -44,24 +46,30 @@ impl Tx<'_> {
         if cleans_up {
             self.give_up_pools(name, &why);
         }
+        self.revoke_host(name);
         self.state.hosts.remove(name);
         self.state.bmc_logins.remove(name);
         self.compare_bmcs();
         if cleans_up {
             self.fail_imports_without_image(name);
         }
-        self.revoke_host(name);
         let message = format!("{caller} removed {name}: its certificate is no longer accepted");
         self.host_event("host.removed", name, message);
         Ok(answer)
     }
 
-    /// Revokes the host's certificates and join tokens that were issued before now.
+    /// Revokes the host's current certificate, and its certificates and join tokens that were issued before now.
     fn revoke_host(&mut self, name: &str) {
+        let spec = self.state.host(name).and_then(|host| host.spec.as_ref());
+        let record = RemovedHost {
+            name: name.to_owned(),
+            removed_ms: self.now_ms,
+            certificate_issued_s: spec.map_or(0, |spec| spec.certificate_issued_s),
+        };
         let removed = &mut self.state.removed_hosts;
-        removed.insert(name.to_owned(), self.now_ms);
+        removed.insert(name.to_owned(), record);
         if removed.len() > REMOVED_HOSTS_MAX {
-            let oldest = removed.iter().min_by_key(|(_, removed_ms)| **removed_ms);
+            let oldest = removed.iter().min_by_key(|(_, host)| host.removed_ms);
             if let Some(oldest) = oldest.map(|(name, _)| name.clone()) {
                 removed.remove(&oldest);
             }

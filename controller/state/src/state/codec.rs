@@ -5,8 +5,8 @@ use std::collections::BTreeMap;
 
 use drover_proto::firewall::POLICIES_MAX;
 use drover_proto::v1::{
-    ClusterClock, Lineage, Policy, Removal, RemovedHost, RequestRecord, Revocations, StateSnapshot,
-    StoredBackups, StoredOperation, VmRef,
+    ClusterClock, Lineage, Policy, Removal, RequestRecord, Revocations, StateSnapshot, StoredBackups,
+    StoredOperation, VmRef,
 };
 use prost::Message;
 
@@ -54,10 +54,6 @@ impl State {
             content_id: *content,
             ..Removal::default()
         });
-        let removed_hosts = self.removed_hosts.iter().map(|(name, removed_ms)| RemovedHost {
-            name: name.clone(),
-            removed_ms: *removed_ms,
-        });
         let requests = self
             .requests
             .order
@@ -87,7 +83,7 @@ impl State {
             feature_level: self.feature_level,
             // Omit the default, like versions that had no policy.
             policy: Some(self.policy).filter(|policy| *policy != Policy::default()),
-            removed_hosts: removed_hosts.collect(),
+            removed_hosts: self.removed_hosts.values().cloned().collect(),
             awaited_controllers: self.awaited_controllers.values().cloned().collect(),
             last_controller: self.last_controller,
             lineage: Some(self.lineage).filter(|lineage| *lineage != Lineage::default()),
@@ -217,11 +213,7 @@ impl State {
             next_event: snapshot.next_event,
             feature_level: snapshot.feature_level,
             policy: snapshot.policy.unwrap_or_default(),
-            removed_hosts: removed_hosts
-                .into_iter()
-                .map(|(name, host)| (name, host.removed_ms))
-                .collect::<BTreeMap<_, _>>()
-                .into(),
+            removed_hosts: removed_hosts.into(),
             awaited_controllers,
             last_controller: snapshot.last_controller,
             lineage: snapshot.lineage.unwrap_or_default(),

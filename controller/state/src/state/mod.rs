@@ -29,8 +29,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use drover_proto::v1::{
     AuditRecord, Authority, AwaitedController, BmcLogin, CephPool, ClusterClock, ClusterShutdown, Event,
     Host, HostState, JoinToken, LeaseChange, Lineage, MassLoss, Migration, MigrationPhase, Network, Policy,
-    Quota, Recovery, Restore, RestoredBackup, Revocations, Settings, Snapshot, StoredOperation, Token, User,
-    Vm, Volume, WitnessChoice, WitnessRef,
+    Quota, Recovery, RemovedHost, Restore, RestoredBackup, Revocations, Settings, Snapshot, StoredOperation,
+    Token, User, Vm, Volume, WitnessChoice, WitnessRef,
 };
 use rpds::QueueSync;
 
@@ -71,8 +71,7 @@ pub struct State {
     pub(crate) next_snapshot: u64,
     pub(crate) feature_level: u32,
     pub(crate) policy: Policy,
-    /// Removal time of each removed host, by name, in Unix milliseconds.
-    pub(crate) removed_hosts: CopyOnWrite<BTreeMap<String, u64>>,
+    pub(crate) removed_hosts: CopyOnWrite<BTreeMap<String, RemovedHost>>,
     pub(crate) awaited_controllers: BTreeMap<u64, AwaitedController>,
     /// The highest id that any controller has had.
     pub(crate) last_controller: u64,
@@ -270,7 +269,14 @@ impl State {
 
     /// When a host of this name was last removed, Unix milliseconds. Certificates that were issued before are refused.
     pub fn removed_ms(&self, host: &str) -> Option<u64> {
-        self.removed_hosts.get(host).copied()
+        self.removed_hosts.get(host).map(|removed| removed.removed_ms)
+    }
+
+    /// Whether the removal of `host` has revoked its certificate that was issued at `issued_s`, in Unix seconds.
+    pub fn is_host_certificate_revoked(&self, host: &str, issued_s: u64) -> bool {
+        self.removed_hosts.get(host).is_some_and(|removed| {
+            issued_s < removed.removed_ms / 1_000 || issued_s == removed.certificate_issued_s
+        })
     }
 
     /// The lowest device model of the hosts that are up. All of them support VMs up to this model.
