@@ -1,4 +1,4 @@
-//! `drover-sim`: runs real controllers and agents under simulated time, networks, disks and faults. See docs/internals/testing.md.
+//! `drover-sim`: runs real controllers and agents under simulated time, networks, disks and faults. See docs/internals/simulation.md.
 //!
 //! ```text
 //!   search ─► child, one for each seed ─► run ─┬─ cluster ─┬─ controller ── real services, disk, bmc, witness_process

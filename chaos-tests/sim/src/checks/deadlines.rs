@@ -359,12 +359,18 @@ impl Scene<'_> {
         self.state.grace_period().is_some()
             || self.backs_off(vm)
             || (needs_fencing && is_being_fenced(self.state, vm))
-            || (self.state.settings().start_delay_ms > 0 && has_reason(vm, Code::StartOrder))
+            || self.awaits_start_delay(vm)
+    }
+
+    fn awaits_start_delay(&self, vm: &Vm) -> bool {
+        self.state.settings().start_delay_ms > 0 && has_reason(vm, Code::StartOrder)
     }
 
     /// Whether a lost VM of a higher priority must wait, and it or the VMs behind it may need the VM's room.
     fn must_yield(&self, vm: &Vm) -> bool {
-        let is_delayed = |other: &Vm| is_being_fenced(self.state, other) || self.backs_off(other);
+        let is_delayed = |other: &Vm| {
+            is_being_fenced(self.state, other) || self.backs_off(other) || self.awaits_start_delay(other)
+        };
         let is_ahead = |other: &&Vm| {
             let waits = matches!(other.state(), VmState::Pending | VmState::Unknown);
             rank(other) > rank(vm) && other.desired_running && (waits || is_delayed(other))

@@ -140,6 +140,14 @@ fn switch_on_controller_machines() {
     }
 }
 
+/// A controller without its disk or address and a machine that is switched off leave no majority. Only a leader would
+/// switch that machine on again, so the administrator does it after waiting for some time.
+fn restore_majority(step_began: Duration) {
+    if kernel::now() >= step_began + STEP_TIMEOUT / 4 && cluster().leader().is_none() {
+        switch_on_controller_machines();
+    }
+}
+
 fn has_entries(controller: &Controller) -> bool {
     let consensus = controller.consensus();
     consensus.is_some_and(|consensus| consensus.read_at(|index, _| index > 0))
@@ -156,11 +164,10 @@ async fn admit(new: &Controller, replaces: &str) {
             ..Default::default()
         })
     };
-    let patient_until = kernel::now() + STEP_TIMEOUT / 4;
+    let began = kernel::now();
     let is_done = || {
-        // A lost disk and a machine that is switched off leave no majority, and only a leader would switch it on again.
-        if !replaces.is_empty() && kernel::now() >= patient_until && cluster().leader().is_none() {
-            switch_on_controller_machines();
+        if !replaces.is_empty() {
+            restore_majority(began);
         }
         // The repetition of a request that has succeeded is refused once the controller is a member.
         has_entries(new).then_some(true)
@@ -230,7 +237,12 @@ async fn relocate() {
             request_id,
         })
     };
-    insist("MoveController", request, || None).await;
+    let began = kernel::now();
+    let is_done = || {
+        restore_majority(began);
+        None
+    };
+    insist("MoveController", request, is_done).await;
     await_members().await;
     moved.set_joining(false);
 }
