@@ -17,6 +17,7 @@ use crate::format::id::Id;
 use crate::format::snapshot::Snapshot;
 use crate::repository::{self, Repository};
 use crate::store::{FileKind, Store, sha256_hex};
+use crate::tasks::both;
 
 const FILE_BYTES_MAX: u64 = 256;
 
@@ -114,23 +115,6 @@ fn follow(
         return Ok(None);
     }
     Ok(newest?.map(|snapshot| (repository, snapshot)))
-}
-
-/// Makes two requests at the same time, or in turn if no thread can be started.
-fn both<A, B: Send>(first: impl FnOnce() -> A, second: impl Fn() -> B + Sync) -> (A, B) {
-    std::thread::scope(|scope| {
-        let thread = std::thread::Builder::new().spawn_scoped(scope, &second);
-        let first = first();
-        match thread {
-            Ok(thread) => (
-                first,
-                thread
-                    .join()
-                    .unwrap_or_else(|panic| std::panic::resume_unwind(panic)),
-            ),
-            Err(_) => (first, second()),
-        }
-    })
 }
 
 /// Rewrites the hint of a VM unless it is valid. Ignores failures, and folders outside of `vms`.

@@ -110,6 +110,23 @@ pub(crate) fn map_in_parallel<I: Sync, T: Send>(
     results.into_iter().map(|(_, result)| result).collect()
 }
 
+/// Makes two requests at the same time, or in turn if no thread can be started.
+pub(crate) fn both<A, B: Send>(first: impl FnOnce() -> A, second: impl Fn() -> B + Sync) -> (A, B) {
+    thread::scope(|scope| {
+        let thread = thread::Builder::new().spawn_scoped(scope, &second);
+        let first = first();
+        match thread {
+            Ok(thread) => (
+                first,
+                thread
+                    .join()
+                    .unwrap_or_else(|panic| std::panic::resume_unwind(panic)),
+            ),
+            Err(_) => (first, second()),
+        }
+    })
+}
+
 /// Progress of a request. Clones share their counters.
 #[derive(Clone, Debug, Default)]
 pub struct Progress {

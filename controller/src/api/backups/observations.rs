@@ -108,9 +108,7 @@ impl Observation<'_> {
             if let Some(record) = record
                 && let Some(last_good) = &record.last_good
             {
-                if let Some(fault) = self.damage(record, last_good)
-                    && self.was_idle(state, uuid)
-                {
+                if let Some(fault) = self.damage(record, last_good) {
                     note.suspected.push(SuspectedDamage {
                         uuid: uuid.clone(),
                         reason: Some(fault.into()),
@@ -118,11 +116,16 @@ impl Observation<'_> {
                 }
             } else if state.vm_with_uuid(uuid).is_some()
                 && let Some(newest) = self.listing.backups.iter().find(|backup| backup.uuid == *uuid)
-                && self.was_idle(state, uuid)
             {
                 note.found.push(newest.clone());
             }
         }
+        if note.found.is_empty() && note.suspected.is_empty() {
+            return None;
+        }
+        let busy = self.busy_vms(state, uuids);
+        note.suspected.retain(|damage| !busy.contains(&damage.uuid));
+        note.found.retain(|backup| !busy.contains(&backup.uuid));
         note.strip_to(state.feature_level());
         (!note.found.is_empty() || !note.suspected.is_empty()).then_some(note)
     }
@@ -158,10 +161,14 @@ impl Observation<'_> {
         Some(ApiError::new(Code::BackupDamaged, message))
     }
 
-    fn was_idle(&self, after: &State, uuid: &str) -> bool {
-        let mut statuses = [&self.before, after]
+    /// Those of `uuids` whose repository an operation used when the listing began or ended.
+    fn busy_vms(&self, after: &State, uuids: &[String]) -> BTreeSet<String> {
+        let uuids: BTreeSet<&str> = uuids.iter().map(String::as_str).collect();
+        [&self.before, after]
             .into_iter()
-            .flat_map(|state| state.backup_statuses(|other, _| other == uuid));
-        statuses.all(|status| status.store != name_of(self.stored) || status.operation.is_empty())
+            .flat_map(|state| state.backup_statuses(|uuid, _| uuids.contains(uuid)))
+            .filter(|status| status.store == name_of(self.stored) && !status.operation.is_empty())
+            .map(|status| status.uuid)
+            .collect()
     }
 }
