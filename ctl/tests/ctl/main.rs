@@ -27,6 +27,7 @@ mod io_limits;
 mod keep_running;
 mod local;
 mod maintenance;
+mod manual;
 mod migration_policy;
 mod network;
 mod operation;

@@ -1,6 +1,6 @@
 //! A cluster of the released version becomes one of this version, part by part, while guests write and move.
 //!
-//! docs/internals/testing.md says where the released programs come from.
+//! docs/internals/test-suites.md says where the released programs come from.
 
 mod inherited_witnesses;
 mod newer_fields;

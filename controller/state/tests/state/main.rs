@@ -29,6 +29,7 @@ mod departures;
 mod devices;
 mod disk_order;
 mod disk_snapshots;
+mod documented_limits;
 mod drain_data;
 mod drains;
 mod evacuation;
