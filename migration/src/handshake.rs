@@ -40,6 +40,9 @@ pub mod feature {
     pub const CHANGED_BLOCKS: u32 = 1 << 16;
     /// Pages of the next round may follow the end of a round on a page stream before that round is acknowledged.
     pub const OVERLAPPING_ROUNDS: u32 = 1 << 17;
+    /// Some page streams are a reserve, so the target reports only those that have carried pages. Offered only by a source
+    /// that has a reserve.
+    pub const RESERVE_STREAMS: u32 = 1 << 18;
     /// All features of this build for transferring memory and state.
     pub const ALL: u32 = LATE_PAGES | ALL_POST_COPY | PAGE_LISTS | ENCODED | EARLY_STATE | OVERLAPPING_ROUNDS;
     /// Pages may come compressed with LZ4.
@@ -196,7 +199,7 @@ pub fn check(hello: &Hello, expected: &Expected) -> Result<Negotiated, ApiError>
         Ok(()) if !expected.local => feature::ALL,
         _ => feature::ALL & !feature::ALL_POST_COPY,
     };
-    let features = hello.features & (known | feature::CHANGED_BLOCKS);
+    let features = hello.features & (known | feature::CHANGED_BLOCKS | feature::RESERVE_STREAMS);
     if version < VERSION_STREAMS || hello.streams == 0 || hello.local {
         return Ok(Negotiated {
             version,
@@ -413,7 +416,7 @@ mod tests {
             version: 2,
             streams: STREAMS_MAX,
             plaintext: false,
-            features: feature::ALL | feature::CHANGED_BLOCKS,
+            features: feature::ALL | feature::CHANGED_BLOCKS | feature::RESERVE_STREAMS,
             local: false,
         };
         assert_eq!(check(&hello(), &expected()), Ok(agreed));

@@ -1,5 +1,5 @@
 //! Measures the memory overhead of a migration. Each side runs in its own process with the maximum number of streams,
-//! all encrypted and compressed.
+//! all encrypted and compressed. The source's page sets are also measured for the largest guest.
 
 #![allow(clippy::unwrap_used, reason = "a test that cannot go on fails")]
 
@@ -16,8 +16,10 @@ use std::time::{Duration, Instant};
 
 use common::Rng;
 use common::cluster::{quiet, source_params, target_params};
-use drover_migration::codec::Run;
-use drover_migration::source::{self, Outcome};
+use drover_migration::codec::{HelloAck, Message, RoundAck, Run};
+use drover_migration::convergence::Costs;
+use drover_migration::handshake::{VERSIONS, feature};
+use drover_migration::source::{self, Action, Event, Outcome, Sent, SourceProtocol};
 use drover_migration::target::{self, StreamAuth};
 use drover_migration::transport::{Listener, connect};
 use drover_migration::vm::{Layout, PAGE_SIZE, PageSet, Region, SourceVm, TargetVm};
@@ -27,6 +29,8 @@ use drover_proto::v1::Compression;
 
 /// Limit for the memory overhead of either side, in bytes, including the page sets of this guest.
 const MOST: u64 = 64 << 20;
+/// Further limit for the source, in bytes per GiB of the guest.
+const MOST_PER_GIB: u64 = 200 << 10;
 /// The maximum number of page streams.
 const STREAMS: u32 = drover_migration::handshake::STREAMS_MAX;
 /// Size of the test guest, in pages.
@@ -237,8 +241,62 @@ fn attempt(compression: Compression) -> (u64, u64) {
     (source, target)
 }
 
+/// Runs the source's protocol for the largest guest, which rewrites all its memory in two rounds. That makes every page
+/// set resident.
+fn rewrite_largest_guest() {
+    let layout = [Region {
+        gpa: 0,
+        len: PAGES_MAX * PAGE_SIZE as u64,
+    }];
+    let mut params = source_params(1, false);
+    params.options.max_downtime_ms = 100;
+    let mut protocol = SourceProtocol::new(params.config(&layout, PAGES_MAX, Costs::NONE));
+    let (mut now, mut event, mut peeks) = (Duration::ZERO, Event::Connected, 0);
+    loop {
+        let action = protocol.handle(now, event).pop().unwrap();
+        look();
+        if peeks == 2 {
+            return;
+        }
+        let mut log = || {
+            protocol
+                .lend_page_set()
+                .unwrap_or_else(|| PageSet::empty(PAGES_MAX))
+        };
+        event = match action {
+            Action::Receive if peeks == 0 => Event::Received(Message::HelloAck(HelloAck {
+                version: *VERSIONS.end(),
+                features: feature::LATE_PAGES,
+                ..HelloAck::default()
+            })),
+            Action::Receive => Event::Received(Message::RoundAck(RoundAck { round: 1 })),
+            Action::StartLog => Event::LogStarted,
+            Action::SendBatch { runs, .. } => {
+                now += Duration::from_millis(100);
+                let pages: u64 = runs.iter().map(|run| run.count).sum();
+                Event::BatchSent(Sent {
+                    pages,
+                    zero_pages: 0,
+                    bytes: pages * PAGE_SIZE as u64,
+                })
+            }
+            Action::PeekDirty => {
+                peeks += 1;
+                let mut dirty = log();
+                dirty.insert(Run {
+                    first: 0,
+                    count: PAGES_MAX,
+                });
+                Event::DirtyPeeked(dirty)
+            }
+            Action::FetchDirty => Event::DirtyFetched(log()),
+            action => panic!("unexpected {action:?}"),
+        };
+    }
+}
+
 #[test]
-fn memory_overhead_is_at_most_64_mib_per_side() {
+fn memory_overhead_stays_within_its_budget() {
     for compression in [Compression::Zstd, Compression::Off] {
         let (source, target) = attempt(compression);
         let kib = [source, target].map(|bytes| bytes >> 10);
@@ -250,4 +308,12 @@ fn memory_overhead_is_at_most_64_mib_per_side() {
             "{kib:?}"
         );
     }
+    let ((), page_sets) = watched(rewrite_largest_guest);
+    // A post-copy adds the set of unsent pages.
+    let (set, budget) = (PAGES_MAX / 8, (PAGES_MAX >> 18) * MOST_PER_GIB);
+    assert!(
+        page_sets > 2 * set && page_sets + set <= budget,
+        "{} KiB",
+        page_sets >> 10
+    );
 }

@@ -141,6 +141,9 @@ fn run_with<S: Stream>(
         config.hello.streams = stream_count::with_reserve(initial_streams, processors(), total_pages);
     }
     config.hello.streams = config.hello.streams.min(vm.streams_max());
+    if config.hello.streams > initial_streams {
+        config.hello.features |= feature::RESERVE_STREAMS;
+    }
     let origin = Instant::now();
     let stream_stats = AllStreamStats::new(control, origin);
     let stream = match FramedStream::new(stream, params.idle_timeout, &stream_stats) {

@@ -79,6 +79,8 @@ pub struct TargetProtocol {
     negotiated: Negotiated,
     /// Bit mask of the page streams that have ended their part of the round.
     streams_ended: u32,
+    /// Bit mask of the page streams that have carried pages.
+    streams_used: u32,
     covered: Coverage,
     round: u32,
     round_pages: u64,
@@ -116,6 +118,7 @@ impl TargetProtocol {
             state: State::Waiting,
             negotiated: Negotiated::default(),
             streams_ended: 0,
+            streams_used: 0,
             covered: Coverage::new(total_pages),
             round: 1,
             round_pages: 0,
@@ -202,7 +205,7 @@ impl TargetProtocol {
         bytes: usize,
     ) -> Result<Vec<Action<'a>>, ApiError> {
         match (self.state, frame) {
-            (_, Frame::Message(Message::Cancel(cancel))) => Ok(self.fail(cancel.fault())),
+            (_, Frame::Message(Message::Cancel(cancel))) => Ok(self.on_source_cancelled(now, cancel.fault())),
             (State::Waiting, Frame::Message(Message::Hello(hello))) => {
                 self.negotiated = handshake::check(&hello, &self.expected)?;
                 self.negotiated.features &= !self.link.refused_features();
@@ -275,6 +278,15 @@ impl TargetProtocol {
         self.negotiated.features & feature != 0
     }
 
+    /// Number of streams in the progress and the receipt. An unused reserve does not count.
+    fn reported_streams(&self) -> u32 {
+        if self.has_feature(feature::RESERVE_STREAMS) {
+            self.streams_used.count_ones().max(1)
+        } else {
+            self.negotiated.streams.max(1)
+        }
+    }
+
     /// Whether pages arrive on the control channel.
     fn pages_on_control_channel(&self) -> bool {
         self.negotiated.streams == 0 && !self.negotiated.local
@@ -320,6 +332,9 @@ impl TargetProtocol {
         self.bytes = self.bytes.saturating_add(bytes as u64);
         let bit = 1_u32.checked_shl(stream).unwrap_or(0);
         let stream_is_open = stream < self.negotiated.streams && self.streams_ended & bit == 0;
+        if !matches!(frame, Frame::Message(_)) {
+            self.streams_used |= bit;
+        }
         match (self.state, frame) {
             (State::PostCopy, frame @ (Frame::Pages(_) | Frame::Zeros(_))) if stream_is_open => {
                 self.on_missing_pages(frame)
@@ -409,7 +424,10 @@ impl TargetProtocol {
         let finished = self.streams_ended | self.broken_streams;
         let streams_finished =
             self.state == State::PostCopy && finished.count_ones() == self.negotiated.streams;
-        let pages = self.missing_pages.as_mut()?.next_request(now, streams_finished)?;
+        let pages = self
+            .missing_pages
+            .as_mut()?
+            .next_pipelined_request(now, streams_finished)?;
         Some(PageRequest { pages })
     }
 
@@ -426,6 +444,7 @@ impl TargetProtocol {
         let mut done = self.done.take()?;
         let missing_pages = self.missing_pages.as_ref()?;
         done.receipt.bytes = self.bytes;
+        done.receipt.streams = self.reported_streams();
         done.receipt.pages = self.totals.pages;
         done.receipt.zero_pages = self.totals.zero_pages;
         done.receipt.post_copy = Some(PostCopyReceipt {
@@ -621,7 +640,7 @@ impl TargetProtocol {
                 pages: announced.pages,
                 zero_pages: announced.zero_pages,
                 tracker,
-                streams: self.negotiated.streams.max(1),
+                streams: self.reported_streams(),
                 plaintext: self.negotiated.plaintext,
                 throttle_percent: frame.throttle_percent.min(THROTTLE_MAX),
                 post_copy_unavailable: self.post_copy_unavailable.clone(),
@@ -714,7 +733,7 @@ impl TargetProtocol {
             bytes_sent: self.bytes,
             bytes_total: self.total_pages.saturating_mul(PAGE_SIZE as u64),
             bandwidth_bytes_per_s: meter::reported_rate(self.bytes, now.saturating_sub(self.began_at)),
-            streams: self.negotiated.streams.max(1),
+            streams: self.reported_streams(),
             bytes_remaining: left.saturating_mul(PAGE_SIZE as u64),
             link_lost_ms: self.link.lost_ms(now),
             ..Progress::default()

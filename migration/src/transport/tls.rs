@@ -59,14 +59,12 @@ impl Write for Socket {
 /// One end of a connection between two hosts.
 #[derive(Debug)]
 pub enum HostStream {
-    /// The source's end, encrypted by rustls. Kept for compatibility: [`connect`] returns [`HostStream::Source`].
+    /// The source's end, encrypted by rustls. Kept for compatibility: [`connect`] returns [`HostStream::Server`].
     Client(Box<StreamOwned<ClientConnection, Socket>>),
-    /// The target's end, encrypted.
+    /// Either end, encrypted. The name is kept for compatibility.
     Server(Box<TlsStream>),
     /// Either end, not encrypted.
     Plain(Socket),
-    /// The source's end, encrypted.
-    Source(Box<TlsStream>),
 }
 
 impl HostStream {
@@ -77,7 +75,7 @@ impl HostStream {
     fn tcp(&self) -> &TcpStream {
         match self {
             Self::Client(stream) => stream.sock.0.get_ref(),
-            Self::Source(stream) | Self::Server(stream) => stream.tcp(),
+            Self::Server(stream) => stream.tcp(),
             Self::Plain(stream) => stream.0.get_ref(),
         }
     }
@@ -86,7 +84,7 @@ impl HostStream {
     pub(super) fn peer_certificates(&self) -> &[CertificateDer<'_>] {
         match self {
             Self::Client(stream) => stream.conn.peer_certificates(),
-            Self::Source(stream) | Self::Server(stream) => stream.peer_certificates(),
+            Self::Server(stream) => stream.peer_certificates(),
             Self::Plain(_) => None,
         }
         .unwrap_or_default()
@@ -97,7 +95,7 @@ impl Read for HostStream {
     fn read(&mut self, out: &mut [u8]) -> io::Result<usize> {
         match self {
             Self::Client(stream) => stream.read(out),
-            Self::Source(stream) | Self::Server(stream) => stream.read(out),
+            Self::Server(stream) => stream.read(out),
             Self::Plain(stream) => stream.read(out),
         }
     }
@@ -107,7 +105,7 @@ impl Write for HostStream {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         match self {
             Self::Client(stream) => stream.write(bytes),
-            Self::Source(stream) | Self::Server(stream) => stream.write(bytes),
+            Self::Server(stream) => stream.write(bytes),
             Self::Plain(stream) => stream.write(bytes),
         }
     }
@@ -115,7 +113,7 @@ impl Write for HostStream {
     fn write_vectored(&mut self, parts: &[io::IoSlice<'_>]) -> io::Result<usize> {
         match self {
             Self::Client(stream) => stream.write_vectored(parts),
-            Self::Source(stream) | Self::Server(stream) => stream.write_vectored(parts),
+            Self::Server(stream) => stream.write_vectored(parts),
             Self::Plain(stream) => stream.write_vectored(parts),
         }
     }
@@ -123,7 +121,7 @@ impl Write for HostStream {
     fn flush(&mut self) -> io::Result<()> {
         match self {
             Self::Client(stream) => stream.flush(),
-            Self::Source(stream) | Self::Server(stream) => stream.flush(),
+            Self::Server(stream) => stream.flush(),
             Self::Plain(stream) => stream.flush(),
         }
     }
@@ -213,7 +211,7 @@ fn encrypt(
         })
     };
     let handshake = Handshake::client(tls, name).map_err(|error| unusable(&error))?;
-    complete(handshake, tcp, &context, &stop_reason).map(HostStream::Source)
+    complete(handshake, tcp, &context, &stop_reason).map(HostStream::Server)
 }
 
 /// Connects to a target VMM without TLS: for a page stream, which presents a token from the authenticated control

@@ -1,4 +1,4 @@
-//! Tests of deferral and of overlapping rounds, which need more memory than a fake VM has. The source's protocol runs with a
+//! Tests of deferral, reserve streams and overlapping rounds, which need more memory than a fake VM has. The source's protocol runs with a
 //! simulated clock, and the target gets prepared frames.
 
 use std::os::unix::net::UnixStream;
@@ -6,8 +6,11 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use drover_migration::bandwidth;
-use drover_migration::codec::{Batch, Frame, HelloAck, Message, RoundAck, RoundEnd, Run, StreamEnd};
+use drover_migration::codec::{
+    self, Batch, Frame, HelloAck, Message, RoundAck, RoundEnd, Run, StateFrame, StreamEnd,
+};
 use drover_migration::convergence::Costs;
+use drover_migration::digest::{Totals, digest};
 use drover_migration::handshake::{TOKEN_BYTES, VERSIONS, feature};
 use drover_migration::source::{Action, Event, Sent, SourceProtocol};
 use drover_migration::target::{self, StreamAuth};
@@ -16,6 +19,7 @@ use drover_migration::vm::{PAGE_SIZE, PageSet};
 
 use crate::common::cluster::{quiet, source_params, target_params};
 use crate::common::{FakeVm, layout};
+use crate::post_copy_target::{hello, tell, waiting};
 
 const MIB: u64 = 256;
 /// The guest's memory is a hole from this page on.
@@ -235,4 +239,52 @@ fn a_page_of_the_next_round_waits_for_its_older_version_on_another_stream() {
         }
     });
     assert_eq!(vm.lock().memory, [2; PAGE_SIZE]);
+}
+
+#[test]
+fn the_receipt_omits_unused_reserve_streams() {
+    let streams = [0, feature::RESERVE_STREAMS].map(|features| {
+        let (mut protocol, now) = (waiting(2), Duration::ZERO);
+        assert_eq!(tell(&mut protocol, hello(features, 2, 32)), None);
+        for (first, stream) in [(0, 0), (1, 31)] {
+            let mut batch = Batch::default();
+            batch.begin(1);
+            batch.add_zeros(Run { first, count: 1 });
+            let (frame, _) = codec::decode(batch.seal_zeros(0).unwrap().unwrap(), 0).unwrap();
+            protocol.stream(now, stream, frame, 0).unwrap();
+        }
+        let (round, last, zero_pages) = (1, true, 2);
+        for stream in 0..32 {
+            let end = Frame::Message(Message::StreamEnd(StreamEnd { round, last }));
+            protocol.stream(now, stream, end, 0).unwrap();
+        }
+        let end = RoundEnd {
+            round,
+            last,
+            zero_pages,
+            ..RoundEnd::default()
+        };
+        assert_eq!(tell(&mut protocol, Message::RoundEnd(end)), None);
+        let digest = digest(
+            &[],
+            Totals {
+                rounds: 1,
+                pages: 0,
+                zero_pages,
+            },
+        )
+        .to_vec();
+        let state = StateFrame {
+            digest,
+            rounds: 1,
+            zero_pages,
+            ..StateFrame::default()
+        };
+        assert_eq!(tell(&mut protocol, Message::State(state)), None);
+        match protocol.handle(now, target::Event::Restored).pop() {
+            Some(target::Action::End(Ok(ready))) => ready.receipt.streams,
+            action => panic!("unexpected {action:?}"),
+        }
+    });
+    assert_eq!(streams, [32, 2]);
 }

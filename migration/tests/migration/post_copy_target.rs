@@ -206,8 +206,10 @@ fn no_neighbours_are_requested_in_the_blackout() {
 }
 
 #[test]
-fn a_target_with_all_pages_completes_on_the_last_answer_or_a_lost_link() {
-    for is_answered in [true, false] {
+fn a_target_with_all_pages_completes_on_the_last_answer_a_lost_link_or_a_cancel() {
+    let lost = Event::LinkBroken(ApiError::new(Code::LinkLost, "cut"));
+    let cancel = Event::Received(Frame::Message(Message::Cancel(codec::Cancel::default())), 0);
+    for failure in [None, Some(lost), Some(cancel)] {
         let mut target = running(feature::ALL & !feature::RECONNECT);
         target.next_request(START).unwrap();
         let mut batch = Batch::default();
@@ -221,11 +223,11 @@ fn a_target_with_all_pages_completes_on_the_last_answer_or_a_lost_link() {
         };
         target.handle(START, Event::Placed(zeros.runs));
         assert!(target.complete(START).is_none());
-        let actions = if is_answered {
+        let actions = if let Some(event) = failure {
+            target.handle(START, event)
+        } else {
             assert_eq!(tell(&mut target, Message::PageAnswer(PageAnswer {})), None);
             target.complete(START).unwrap()
-        } else {
-            target.handle(START, Event::LinkBroken(ApiError::new(Code::LinkLost, "cut")))
         };
         assert!(matches!(actions.last(), Some(Action::End(Ok(_)))), "{actions:?}");
     }

@@ -126,7 +126,10 @@ fn a_busy_guest_is_migrated_byte_for_byte_with_a_receipt() {
     let (guest, target_vm) = (Guest::start(), FakeVm::new(PAGES));
     let (seen, progress) = mpsc::channel();
     let control = Control::new(move |progress| seen.send(progress).unwrap());
-    let (outcome, received) = migrate(&guest.vm, &target_vm, &source_params(), &control);
+    // Automatic compression follows the measured speed, and would change the number of bytes.
+    let mut params = source_params();
+    params.options.compression = Compression::Off.into();
+    let (outcome, received) = migrate(&guest.vm, &target_vm, &params, &control);
     assert_eq!(outcome, Outcome::AwaitOutcome);
     assert_moved(&guest.vm, &target_vm);
 

@@ -33,7 +33,7 @@ const REST_MIB: u64 = 256;
 const MIB_A_MIB: u64 = 16;
 /// Length of the digest that tells the agents of one machine apart.
 const AGENT_CHARS: usize = 8;
-/// Thread limit. A VMM with 128 vCPUs, 31 devices, 16 migration streams and all socket threads uses about 750.
+/// Thread limit. A VMM with 128 vCPUs, 31 devices, 32 migration streams and all socket threads uses about 770.
 const THREADS_MAX: u64 = 1024;
 
 /// The groups of one controller (version 1) or of all controllers (version 2).

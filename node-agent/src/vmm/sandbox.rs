@@ -403,6 +403,8 @@ pub async fn pass_migration_fds(
         let one = |_| socket(family, SockType::Stream, SockFlag::SOCK_CLOEXEC, None).map_err(io::Error::from);
         (0..COUNT_MAX).map(one).collect()
     };
+    // 32 page streams, the control channel and the disks need two messages. An older VMM keeps only the second.
+    pass(folder, Kind::Tcp, id, open).await?;
     pass(folder, Kind::Tcp, id, open).await
 }
 

@@ -55,7 +55,8 @@ pub fn is_known_hole(file: &File, first: u64, count: u64) -> bool {
 }
 
 /// Whether the kernel confirms that none of these pages is a hole. Unlike `SEEK_HOLE`, this takes no lock of the file and
-/// looks at no other pages. Never before Linux 6.5.
+/// looks at no other pages. Never before Linux 6.5: mincore(2) reports every page as present to a process that may not open
+/// the file for writing, such as a sandboxed VMM.
 pub(super) fn is_known_allocated(file: &File, first: u64, count: u64) -> bool {
     cached::pages(file, first.saturating_mul(PAGE), count.saturating_mul(PAGE)) == Some(count)
 }

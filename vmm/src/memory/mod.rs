@@ -25,14 +25,13 @@ use drover_proto::{ApiError, Code};
 use nix::errno::Errno;
 use nix::fcntl::{FallocateFlags, FcntlArg, OFlag, fallocate, fcntl};
 use nix::sys::mman::{ProtFlags, mprotect};
-use vm_memory::bitmap::Bitmap;
+use vm_memory::bitmap::{AtomicBitmap, Bitmap};
 use vm_memory::{
     Bytes, FileOffset, GuestAddress, GuestMemoryBackend, GuestMemoryMmap, GuestMemoryRegion, GuestRegionMmap,
     MemoryRegionAddress,
 };
 
 use self::backing::PAGE;
-pub use self::write_marks::WriteMarks;
 
 pub mod backing;
 mod collapse;
@@ -43,7 +42,6 @@ pub mod sigbus;
 pub mod slots;
 pub mod uffd;
 mod userfault;
-mod write_marks;
 
 /// End of the memory below 4 GiB, and start of the hole.
 pub const HOLE_START: u64 = 3 << 30;
@@ -67,7 +65,7 @@ const PIECE_BYTES_MAX: u64 = 16 << 30;
 const ALLOCATION_LOCKS: usize = 1024;
 
 /// The guest's memory for `vm-memory`.
-pub type Mapped = GuestMemoryMmap<WriteMarks>;
+pub type Mapped = GuestMemoryMmap<AtomicBitmap>;
 
 /// The guest's memory.
 #[derive(Debug)]
@@ -323,11 +321,11 @@ impl Memory {
     }
 
     /// The mapped pieces, in the order of [`Self::pieces`].
-    pub fn regions(&self) -> impl Iterator<Item = &GuestRegionMmap<WriteMarks>> {
+    pub fn regions(&self) -> impl Iterator<Item = &GuestRegionMmap<AtomicBitmap>> {
         self.mapped.iter()
     }
 
-    fn region(&self, index: usize) -> &GuestRegionMmap<WriteMarks> {
+    fn region(&self, index: usize) -> &GuestRegionMmap<AtomicBitmap> {
         self.mapped.iter().nth(index).expect("every piece is mapped")
     }
 
@@ -413,7 +411,7 @@ impl Memory {
 
     /// Maps a range that was never written, if huge pages are wanted; returns whether the range is mapped. The file does not
     /// tell whether the kernel follows the advice, so this is also done on hosts that give only small pages.
-    fn allocate_huge(&self, region: &GuestRegionMmap<WriteMarks>, offset: u64, len: usize) -> bool {
+    fn allocate_huge(&self, region: &GuestRegionMmap<AtomicBitmap>, offset: u64, len: usize) -> bool {
         // While missing pages are caught, mapping a hole would wait for its page.
         let is_possible = self.huge_pages && !self.catches_missing.load(Ordering::SeqCst);
         let lock = &self.allocating[(offset / backing::HUGE_PAGE) as usize % self.allocating.len()];
@@ -484,7 +482,7 @@ impl Memory {
         Ok(())
     }
 
-    fn punch(&self, region: &GuestRegionMmap<WriteMarks>, offset: u64, len: u64) -> Result<(), ApiError> {
+    fn punch(&self, region: &GuestRegionMmap<AtomicBitmap>, offset: u64, len: u64) -> Result<(), ApiError> {
         punch_hole(region, offset, len).map_err(|error| memory_error("punch", error))?;
         // They are holes now: later writes go through the file again.
         let (offset, len) = (usize::try_from(offset), usize::try_from(len));
@@ -522,7 +520,7 @@ impl Memory {
     /// Clears the marks of pages written by the VMM.
     pub fn forget_written(&self) {
         for region in self.mapped.iter() {
-            (**region).bitmap().drain(|_, _| {});
+            (**region).bitmap().reset();
         }
     }
 
@@ -530,17 +528,20 @@ impl Memory {
     /// marks.
     pub fn fetch_written(&self, into: &mut PageSet) {
         let mut first = 0;
-        for region in self.mapped.iter() {
-            (**region)
-                .bitmap()
-                .drain(|page, word| into.merge_at(first + page, &[word], 64));
-            first += region.len() / PAGE;
+        for (index, piece) in self.pieces.iter().enumerate() {
+            into.merge_at(first, &self.take_written(index), piece.len / PAGE);
+            first += piece.len / PAGE;
         }
+    }
+
+    /// Returns the marks of one of [`Self::pieces`] as a bitmap, and clears them.
+    pub(crate) fn take_written(&self, piece: usize) -> Vec<u64> {
+        (**self.region(piece)).bitmap().get_and_reset()
     }
 }
 
 /// Makes whole pages of `region`, `len` bytes from `offset` on, a hole of its file.
-pub(crate) fn punch_hole(region: &GuestRegionMmap<WriteMarks>, offset: u64, len: u64) -> io::Result<()> {
+pub(crate) fn punch_hole(region: &GuestRegionMmap<AtomicBitmap>, offset: u64, len: u64) -> io::Result<()> {
     let file = region.file_offset().expect("every region is a piece of the file");
     let signed = |value: u64| i64::try_from(value).map_err(io::Error::other);
     let mode = FallocateFlags::FALLOC_FL_PUNCH_HOLE | FallocateFlags::FALLOC_FL_KEEP_SIZE;
@@ -564,7 +565,7 @@ struct Run {
 
 /// The range of pages from `at` on, before `end`, that the VMM either wrote completely or not at all; at least one
 /// page.
-fn written_run(region: &GuestRegionMmap<WriteMarks>, at: u64, end: u64) -> Run {
+fn written_run(region: &GuestRegionMmap<AtomicBitmap>, at: u64, end: u64) -> Run {
     let bitmap = (**region).bitmap();
     let is_written = |at: u64| usize::try_from(at).is_ok_and(|offset| bitmap.dirty_at(offset));
     let (written, mut stop) = (is_written(at), at + PAGE);
@@ -578,7 +579,7 @@ fn written_run(region: &GuestRegionMmap<WriteMarks>, at: u64, end: u64) -> Run {
 }
 
 /// Writes to the file behind `region`.
-fn fill(region: &GuestRegionMmap<WriteMarks>, at: u64, data: &[u8]) -> io::Result<()> {
+fn fill(region: &GuestRegionMmap<AtomicBitmap>, at: u64, data: &[u8]) -> io::Result<()> {
     let behind = region.file_offset().expect("every region is a piece of the file");
     let offset = usize::try_from(at).map_err(io::Error::other)?;
     behind.file().write_all_at(data, behind.start() + at)?;

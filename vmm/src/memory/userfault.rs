@@ -6,6 +6,7 @@ use std::time::Duration;
 use drover_migration::codec;
 use drover_migration::vm::PageSet;
 use drover_proto::{ApiError, Code};
+use vm_memory::bitmap::AtomicBitmap;
 use vm_memory::{GuestMemoryBackend, GuestMemoryRegion, GuestRegionMmap};
 
 use super::Memory;
@@ -185,7 +186,7 @@ impl Memory {
 
     /// Removes the protection of all regions, even if one of them fails; returns the first error.
     pub fn release_writes(&self, uffd: &Uffd) -> Result<(), ApiError> {
-        let release = |region: &GuestRegionMmap<_>| {
+        let release = |region: &GuestRegionMmap<AtomicBitmap>| {
             let (start, len) = (region.as_ptr() as u64, region.len());
             uffd.protect(start, len, false)?;
             uffd.unregister(start, len)?;

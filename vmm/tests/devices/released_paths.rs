@@ -13,3 +13,7 @@ use drover_vmm::{
     abi, backing, caps, connect, dirty, forecast, guest_end, holes, irqchip, opened, reclaim, sigbus,
     throttle, time, uffd, vcpu, version, wiping,
 };
+
+// Callers pass their own memory to the devices, so the type behind the alias is public too.
+const _: fn(vm_memory::GuestMemoryMmap<vm_memory::bitmap::AtomicBitmap>) -> drover_vmm::memory::Mapped =
+    |memory| memory;

@@ -7,9 +7,12 @@ use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 use drover_proto::v1::{Migration, MigrationPhase, Progress, StreamProgress};
-use drover_state::limits::{STREAMS_MAX, VMS_MAX};
+use drover_state::limits::VMS_MAX;
 use parking_lot::Mutex;
 use tokio::sync::watch;
+
+/// Maximum number of streams in a report. A source can choose more streams than a user can request.
+const REPORTED_STREAMS_MAX: usize = 32;
 
 /// Progress of all running migrations.
 #[derive(Debug, Default)]
@@ -73,7 +76,7 @@ impl ProgressTable {
             progress.set_phase(MigrationPhase::Ready);
         }
         // Limit the size of a report.
-        progress.by_stream.truncate(STREAMS_MAX as usize);
+        progress.by_stream.truncate(REPORTED_STREAMS_MAX);
         if progress.phase() >= MigrationPhase::Switchover {
             entry.paused_since.get_or_insert(now);
         }
@@ -357,6 +360,6 @@ mod tests {
         changes.mark_unchanged();
         table.report(&copying, Side::Source, &reported, now);
         assert!(!changes.has_changed().unwrap());
-        assert_eq!(table.merge(copying).progress.unwrap().by_stream.len(), 16);
+        assert_eq!(table.merge(copying).progress.unwrap().by_stream.len(), 32);
     }
 }

@@ -94,14 +94,23 @@ impl TargetProtocol {
         self.state == State::PostCopy && self.marked_ready && self.has_feature(feature::RECONNECT)
     }
 
-    pub(super) fn on_link_broken<'a>(&mut self, now: Duration, fault: ApiError) -> Vec<Action<'a>> {
-        if let Some(missing_pages) = &mut self.missing_pages {
-            missing_pages.request_again();
+    /// Stops waiting for answers, and completes the post-copy if all pages have arrived without them.
+    fn abandon_requests<'a>(&mut self, now: Duration) -> Option<Vec<Action<'a>>> {
+        self.missing_pages.as_mut()?.request_again();
+        if self.marked_ready {
+            self.complete(now)
+        } else {
+            None
         }
-        // The page streams may have delivered all pages of the unanswered requests.
-        if self.marked_ready
-            && let Some(actions) = self.complete(now)
-        {
+    }
+
+    /// The source has given up. A VM that has all its pages no longer needs it.
+    pub(super) fn on_source_cancelled<'a>(&mut self, now: Duration, fault: ApiError) -> Vec<Action<'a>> {
+        self.abandon_requests(now).unwrap_or_else(|| self.fail(fault))
+    }
+
+    pub(super) fn on_link_broken<'a>(&mut self, now: Duration, fault: ApiError) -> Vec<Action<'a>> {
+        if let Some(actions) = self.abandon_requests(now) {
             return actions;
         }
         if !self.can_reconnect() {

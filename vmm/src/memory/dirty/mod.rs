@@ -14,6 +14,10 @@
 //! KVM's dirty rings are not used: on hosts with kvm_pvm (Linux 6.18) a ring overflows, and pages are missing. Whoever adds them must also repeat
 //! `KVM_RESET_DIRTY_RINGS` until all entries are reset, since a signal can end it early.
 
+use std::sync::{Mutex, PoisonError};
+use std::thread;
+
+use drover_migration::source::processors;
 use drover_migration::vm::PageSet;
 use drover_proto::{ApiError, Code};
 use kvm_ioctls::VmFd;
@@ -62,12 +66,18 @@ pub trait DirtyTracker: Send {
 /// duration of a call, and a vCPU that takes a fault in the meantime waits for it.
 const STEP_PAGES: u64 = 1 << 16;
 const STEP_WORDS: usize = STEP_PAGES as usize / 64;
+/// Most threads that read bitmaps during the blackout. Each holds up to 1 MiB.
+const THREADS_MAX: usize = 4;
+/// Pages for each of these threads, 16 GiB: reading the bitmaps of fewer takes no longer than starting a thread.
+const PAGES_PER_THREAD: u64 = 1 << 22;
 
 /// The dirty bitmap of every memory slot.
 #[derive(Debug)]
 pub struct Bitmap {
     manual_protect: bool,
     on: bool,
+    /// Most threads of the final fetch.
+    threads: usize,
     /// Pages below this one are armed.
     armed: u64,
     /// The log of one slot. It is kept while tracking is on, because faulting in a new one takes longer than reading it.
@@ -100,6 +110,7 @@ impl Bitmap {
         Self {
             manual_protect: caps.manual_dirty_protect,
             on: false,
+            threads: THREADS_MAX.min(processors() as usize),
             armed: 0,
             words: Vec::new(),
         }
@@ -126,6 +137,20 @@ impl Bitmap {
                 kvm_log::clear(vm, slot.number, first, (pages - first).min(STEP_PAGES), words)
             })
             .map_err(|error| log_fault("protect", error))
+    }
+
+    /// Reads KVM's log without protecting pages again, and passes each slot's valid part to `merge`.
+    fn read_all(
+        &mut self,
+        vm: &VmFd,
+        memory: &Memory,
+        mut merge: impl FnMut(u64, &[u64], u64),
+    ) -> Result<(), ApiError> {
+        slots(memory).try_for_each(|slot| {
+            let armed = self.read(vm, slot)?;
+            merge(slot.first, &self.words, armed);
+            Ok(())
+        })
     }
 }
 
@@ -187,20 +212,41 @@ impl DirtyTracker for Bitmap {
         Ok(())
     }
 
-    /// Omits the second step of manual protection.
+    /// Omits the second step of manual protection. The marks of the VMM's own writes take an atomic operation for each
+    /// word, so those of a large guest are read by several threads, on the processors that its vCPUs have just left.
     fn fetch_final(&mut self, vm: &VmFd, memory: &Memory, into: &mut PageSet) -> Result<(), ApiError> {
-        self.peek(vm, memory, into)?;
-        memory.fetch_written(into);
-        Ok(())
+        let useful = usize::try_from(memory.pages() / PAGES_PER_THREAD).unwrap_or(usize::MAX);
+        let helpers = useful.min(self.threads).saturating_sub(1);
+        let into = Mutex::new(into);
+        let merge = |first, words: &[u64], pages| {
+            let mut into = into.lock().unwrap_or_else(PoisonError::into_inner);
+            into.merge_at(first, words, pages);
+        };
+        let unread = Mutex::new(slots(memory).enumerate());
+        let read_marks = || {
+            let next = || unread.lock().unwrap_or_else(PoisonError::into_inner).next();
+            while let Some((piece, slot)) = next() {
+                merge(slot.first, &memory.take_written(piece), slot.pages);
+            }
+        };
+        thread::scope(|scope| {
+            for _ in 0..helpers {
+                // Without a helper this thread reads its share too.
+                let _ = thread::Builder::new()
+                    .name("dirty-log".to_owned())
+                    .spawn_scoped(scope, read_marks);
+            }
+            let read = self.read_all(vm, memory, merge);
+            read_marks();
+            read
+        })
     }
 
     /// With manual protection the log is only read: the pages stay in it, and the guest can write to them without a
     /// fault.
     fn peek(&mut self, vm: &VmFd, memory: &Memory, into: &mut PageSet) -> Result<(), ApiError> {
-        slots(memory).try_for_each(|slot| {
-            let armed = self.read(vm, slot)?;
-            into.merge_at(slot.first, &self.words, armed);
-            Ok(())
+        self.read_all(vm, memory, |first, words, pages| {
+            into.merge_at(first, words, pages)
         })
     }
 }
