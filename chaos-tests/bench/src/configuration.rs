@@ -7,7 +7,12 @@ use serde_json::{Value, json};
 
 use crate::DOWNTIME_MS;
 use crate::peer::Version;
+use crate::result::Side;
 use crate::workload::{Activity, Workload};
+
+/// QEMU's second downtime limit, about Drover's usual blackout. QEMU stops the guest as soon as the rest fits its limit, while
+/// Drover sends further rounds, so only this limit compares total times for a similar pause.
+pub const SHORT_DOWNTIME_MS: u32 = 15;
 
 /// No limit: QEMU's own default is 128 MiB/s.
 const BANDWIDTH_MAX: u64 = 1 << 40;
@@ -30,6 +35,7 @@ const AUTO_CONVERGE: &str = "auto-converge";
 const MULTIFD: &str = "multifd";
 const XBZRLE: &str = "xbzrle";
 const ZERO_COPY: &str = "zero-copy-send";
+const CAPABILITIES: [&str; 4] = [MULTIFD, AUTO_CONVERGE, XBZRLE, ZERO_COPY];
 
 /// One way to migrate.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -39,6 +45,7 @@ pub struct Configuration {
     capabilities: &'static [&'static str],
     /// The value of `multifd-compression`.
     compression: &'static str,
+    has_short_downtime: bool,
 }
 
 /// All configurations in the order of their trials. The first one always converges, so it gives the others their time limit.
@@ -61,6 +68,24 @@ impl Configuration {
             name,
             capabilities,
             compression: "none",
+            has_short_downtime: false,
+        }
+    }
+
+    /// The same with [`SHORT_DOWNTIME_MS`], and with auto-converge, without which a busy guest might never meet that limit.
+    pub fn with_short_downtime(self) -> Self {
+        Self {
+            has_short_downtime: true,
+            ..self
+        }
+    }
+
+    /// The side that its runs count for.
+    pub fn side(&self) -> Side {
+        if self.has_short_downtime {
+            Side::QemuShort
+        } else {
+            Side::Qemu
         }
     }
 
@@ -70,7 +95,7 @@ impl Configuration {
     }
 
     fn has(&self, capability: &str) -> bool {
-        self.capabilities.contains(&capability)
+        self.capabilities.contains(&capability) || (self.has_short_downtime && capability == AUTO_CONVERGE)
     }
 
     /// Why this QEMU cannot use the configuration for the workload, if it cannot.
@@ -91,8 +116,9 @@ impl Configuration {
 
     /// The arguments of `migrate-set-capabilities` that switch its capabilities on or off.
     pub fn capabilities(&self, state: bool) -> Value {
-        let entry = |capability| json!({"capability": capability, "state": state});
-        json!({"capabilities": self.capabilities.iter().map(entry).collect::<Vec<_>>()})
+        let entry = |capability: &str| json!({"capability": capability, "state": state});
+        let used = CAPABILITIES.into_iter().filter(|capability| self.has(capability));
+        json!({"capabilities": used.map(entry).collect::<Vec<_>>()})
     }
 
     /// The arguments of `migrate-set-parameters`, without those of TLS.
@@ -102,6 +128,9 @@ impl Configuration {
             "downtime-limit": DOWNTIME_MS,
             "multifd-compression": self.compression,
         });
+        if self.has_short_downtime {
+            parameters["downtime-limit"] = json!(SHORT_DOWNTIME_MS);
+        }
         if self.has(MULTIFD) {
             parameters["multifd-channels"] = json!(processors.clamp(CHANNELS_MIN, CHANNELS_MAX));
             if version >= ZERO_PAGE_DETECTION_SINCE {
@@ -156,6 +185,20 @@ mod tests {
         let old = multifd.parameters(&idle, OLD, 1);
         assert_eq!(old.get("zero-page-detection"), None);
         assert_eq!(old["multifd-channels"], CHANNELS_MIN);
+    }
+
+    #[test]
+    fn short_downtime_lowers_the_limit_and_adds_auto_converge() {
+        let usual = Configuration::named("multifd").unwrap();
+        let short = usual.with_short_downtime();
+        for (configuration, side, limit_ms) in [(usual, Side::Qemu, 100), (short, Side::QemuShort, 15)] {
+            let parameters = configuration.parameters(&workload::ALL[0], NEW, 2);
+            assert_eq!(parameters["downtime-limit"], limit_ms);
+            assert_eq!(configuration.side(), side);
+        }
+        let throttled = Configuration::named("multifd-auto-converge").unwrap();
+        assert_eq!(short.capabilities(true), throttled.capabilities(true));
+        assert_ne!(usual.capabilities(true), throttled.capabilities(true));
     }
 
     #[test]

@@ -1,5 +1,6 @@
 //! Interleaves the runs of a workload: a plain copy, a guest of ours moved there and back, a guest of QEMU moved there and back, and again. The two
-//! guests change their order from turn to turn, so that neither always runs after the other.
+//! guests change their order from turn to turn, so that neither always runs after the other. A guest of QEMU with the short
+//! downtime limit ends each turn.
 //!
 //! A failed run is kept with its reason, and its guest is deleted; the next turn begins with a new one. An error of the
 //! harness itself ends the benchmark.
@@ -102,6 +103,17 @@ impl Race<'_> {
                     (_, None, None) => {}
                 }
             }
+            if let Some((launcher, configuration)) = launcher.zip(configuration)
+                && tries_short_downtime(workload, &runs)
+            {
+                qemus_turn(
+                    launcher,
+                    configuration.with_short_downtime(),
+                    workload,
+                    turn,
+                    &mut runs,
+                )?;
+            }
         }
         let summary = Summary {
             peer,
@@ -160,6 +172,12 @@ impl Race<'_> {
     }
 }
 
+/// A delayed link's round trip alone exceeds the short limit, and each run that does not converge takes the whole timeout.
+fn tries_short_downtime(workload: &Workload, runs: &[Run]) -> bool {
+    let has_failed = |run: &Run| run.side == Side::QemuShort && run.error.is_some();
+    !matches!(workload.link, Link::Delayed(_)) && !runs.iter().any(has_failed)
+}
+
 /// From the first host to the second and back, without end.
 fn directions() -> impl Iterator<Item = (usize, usize)> {
     HOSTS.map(|host| (host, other_host(host))).into_iter().cycle()
@@ -184,10 +202,24 @@ fn qemus_turn(
         match moved {
             Ok(run) => keep(runs, workload, run),
             Err(error) => {
-                keep(runs, workload, Run::failed(pair, Side::Qemu, &error));
+                keep(runs, workload, Run::failed(pair, configuration.side(), &error));
                 break;
             }
         }
     }
     Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::workload::{DISTANT, PLAIN};
+
+    #[test]
+    fn short_downtime_is_skipped_on_a_delayed_link_and_after_its_first_failure() {
+        let failed = |side: Side| [Run::failed(1, side, &anyhow::anyhow!("abandoned"))];
+        assert!(tries_short_downtime(&PLAIN, &failed(Side::Qemu)));
+        assert!(!tries_short_downtime(&PLAIN, &failed(Side::QemuShort)));
+        assert!(!tries_short_downtime(&DISTANT, &[]));
+    }
 }

@@ -37,7 +37,7 @@ pub struct Arguments {
     /// The QEMU to compare with
     #[arg(long, value_name = "PROGRAM", default_value = qemu::PROGRAM)]
     qemu: PathBuf,
-    /// QEMU's configuration; `best` tries each once for each workload, `none` runs only Drover. With
+    /// QEMU's configuration; `best` tries each three times for each workload, `none` runs only Drover. With
     /// `WORKLOAD=NAME,…` only the other workloads have trials
     #[arg(long, value_name = "NAME", default_value = "best", value_parser = PeerChoice::parse)]
     peer: PeerChoice,
@@ -127,7 +127,7 @@ pub fn bench(arguments: &Arguments) -> Result<()> {
     for summary in &report.workloads {
         ensure!(
             !summary.peer.as_ref().is_some_and(Selection::failed),
-            "QEMU finished no trial of {}",
+            "no configuration of QEMU finished most of its trials of {}",
             summary.name
         );
     }

@@ -28,7 +28,7 @@ use crate::guest::{Feed, Guest, GuestLog};
 use crate::meter::{Meter, Usage};
 use crate::peer::Peer;
 use crate::qmp::Qmp;
-use crate::result::{Measures, Run, Sample, Side, millis};
+use crate::result::{Measures, Run, Sample, millis};
 use crate::workload::Workload;
 use crate::{BOOT_TIMEOUT, DISK_BYTES, HOSTS, MOVE_TIMEOUT, POLL_INTERVAL, interrupt, other_host, prefault};
 
@@ -225,7 +225,7 @@ impl<'a> Vm<'a> {
             writes: Some(impact.into()),
             rounds: status["ram"]["dirty-sync-count"].as_u64(),
             samples: moved.samples,
-            ..Run::new(pair, Side::Qemu)
+            ..Run::new(pair, configuration.side())
         })
     }
 

@@ -22,6 +22,9 @@ pub enum Side {
     Ours,
     /// QEMU.
     Qemu,
+    /// QEMU with a downtime limit of [`crate::configuration::SHORT_DOWNTIME_MS`].
+    #[serde(rename = "qemu_short")]
+    QemuShort,
     /// Neither: a plain copy over the same link.
     Copy,
 }

@@ -73,7 +73,7 @@ impl Summary {
         let (ours, qemu) = (medians(of(Side::Ours)), medians(of(Side::Qemu)));
         let copy = median(of(Side::Copy).filter_map(|run| run.mib_per_s));
         let throughput = median(of(Side::Ours).filter_map(Run::throughput));
-        let by = |part| paired_ratio(&runs, part);
+        let by = |part| median(paired_ratios(&runs, Side::Qemu, part));
         Self {
             name: workload.name,
             pairs,
@@ -106,7 +106,7 @@ impl Summary {
         let middle = match side {
             Side::Ours => self.ours,
             Side::Qemu => self.qemu,
-            Side::Copy => None,
+            Side::QemuShort | Side::Copy => None,
         }?;
         let distance = |run: &Run| {
             run.measures.map_or(f64::INFINITY, |measures| {
@@ -129,13 +129,16 @@ fn cancels(runs: &[Run]) -> Option<Cancelled> {
     })
 }
 
+/// Our figure divided by that of `peer`, for each pair in which both runs finished.
+///
 /// The two runs of a pair are close in time, so their ratio is less affected by changes in the machine's speed.
-fn paired_ratio(runs: &[Run], part: fn(&Measures) -> Option<f64>) -> Option<f64> {
+pub fn paired_ratios(runs: &[Run], peer: Side, part: fn(&Measures) -> Option<f64>) -> Vec<f64> {
     let of = |side: Side| runs.iter().filter(move |run| run.side == side);
-    median(of(Side::Ours).filter_map(|ours| {
-        let qemu = of(Side::Qemu).find(|qemu| qemu.pair == ours.pair)?;
+    let ratios = of(Side::Ours).filter_map(|ours| {
+        let qemu = of(peer).find(|qemu| qemu.pair == ours.pair)?;
         divided(part(&ours.measures?), part(&qemu.measures?))
-    }))
+    });
+    ratios.collect()
 }
 
 fn divided(one: Option<f64>, other: Option<f64>) -> Option<f64> {

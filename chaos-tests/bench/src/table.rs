@@ -4,11 +4,12 @@ use comfy_table::presets::ASCII_MARKDOWN;
 use comfy_table::{CellAlignment, Table};
 
 use crate::blackout_parts;
+use crate::configuration::SHORT_DOWNTIME_MS;
 use crate::forecast::Shares;
-use crate::report::{Report, SCALING};
+use crate::report::{Report, SCALING, geometric_mean};
 use crate::result::{Measures, Run, Side};
 use crate::sparse::{BLACKOUT_PARTS, Sparse};
-use crate::summary::Summary;
+use crate::summary::{Summary, median, paired_ratios};
 use crate::tail::Tail;
 use crate::workload::DISTANT;
 
@@ -31,7 +32,9 @@ pub fn render(report: &Report) -> String {
     let mut paragraphs = Vec::new();
     if !report.workloads.is_empty() {
         paragraphs.push(workloads(report));
+        paragraphs.push(spreads(report));
     }
+    paragraphs.extend(encryption(report));
     paragraphs.extend(comparisons(report));
     paragraphs.extend(notes(report));
     paragraphs.extend(report.sparse.as_ref().map(sparse));
@@ -110,6 +113,90 @@ fn row(summary: &Summary) -> Vec<String> {
             format!("{:.0} / {:.0}", cancel.source_ms, cancel.target_ms)
         }),
     ]
+}
+
+fn side_name(side: Side) -> String {
+    match side {
+        Side::Ours => "ours".to_owned(),
+        Side::Qemu => "QEMU".to_owned(),
+        Side::QemuShort => format!("QEMU, {SHORT_DOWNTIME_MS} ms"),
+        Side::Copy => "copy".to_owned(),
+    }
+}
+
+/// A row for each side of each workload, including the plain copy and QEMU with the short downtime limit.
+fn spreads(report: &Report) -> String {
+    let mut table = with_header([
+        "workload",
+        "side",
+        "finished",
+        "total ms",
+        "total ratio",
+        "guest saw ms",
+        "gap ratio",
+        "blackout ms",
+        "MiB/s",
+    ]);
+    for summary in &report.workloads {
+        let sides = [Side::Ours, Side::Qemu, Side::QemuShort, Side::Copy];
+        table.add_rows(sides.into_iter().filter_map(|side| spread_row(summary, side)));
+    }
+    format!("{table}\n\nEach cell: median (lowest to highest). A ratio is our figure divided by that side's.")
+}
+
+/// `None` if the side did not run.
+fn spread_row(summary: &Summary, side: Side) -> Option<Vec<String>> {
+    let runs: Vec<&Run> = summary.runs.iter().filter(|run| run.side == side).collect();
+    if runs.is_empty() {
+        return None;
+    }
+    let finished = runs.len() - summary.failures(side).count();
+    let cell = |part: fn(&Run) -> Option<f64>, digits: usize| {
+        let values: Vec<f64> = runs.iter().copied().filter_map(part).collect();
+        spread(&values, digits)
+    };
+    let ratio = |part: fn(&Measures) -> Option<f64>| match side {
+        Side::Ours => "–".to_owned(),
+        _ => spread(&paired_ratios(&summary.runs, side, part), 2),
+    };
+    Some(vec![
+        summary.name.to_owned(),
+        side_name(side),
+        format!("{finished} of {}", runs.len()),
+        cell(|run| Some(run.measures?.total_ms), 0),
+        ratio(|measures| Some(measures.total_ms)),
+        cell(|run| Some(run.measures?.guest_gap_ms), 0),
+        ratio(|measures| Some(measures.guest_gap_ms)),
+        cell(|run| Some(run.measures?.blackout_ms), 0),
+        cell(|run| run.mib_per_s.or(run.throughput()), 0),
+    ])
+}
+
+fn spread(values: &[f64], digits: usize) -> String {
+    let Some(middle) = median(values.iter().copied()) else {
+        return "–".to_owned();
+    };
+    let lowest = values.iter().copied().fold(middle, f64::min);
+    let highest = values.iter().copied().fold(middle, f64::max);
+    format!("{middle:.digits$} ({lowest:.digits$} to {highest:.digits$})")
+}
+
+/// The total times of the workloads that ran both with and without encryption.
+fn encryption(report: &Report) -> Option<String> {
+    let ratios = |plaintext: &Summary| -> Option<[f64; 3]> {
+        let name = plaintext.name.strip_suffix("-plaintext")?;
+        let encrypted = report.workloads.iter().find(|summary| summary.name == name)?;
+        let across = encrypted.ours?.total_ms / plaintext.qemu?.total_ms;
+        Some([encrypted.ratio.total?, plaintext.ratio.total?, across])
+    };
+    let all: Vec<[f64; 3]> = report.workloads.iter().filter_map(ratios).collect();
+    let mean = |index: usize| geometric_mean(all.iter().map(|ratios| ratios[index]));
+    Some(format!(
+        "Total time of the workloads that ran both ways: encrypted {:.2}, plaintext {:.2}, ours encrypted over QEMU's plaintext {:.2}.",
+        mean(0)?,
+        mean(1)?,
+        mean(2)?
+    ))
 }
 
 /// The figures by which the comparison with QEMU is judged.
@@ -264,11 +351,7 @@ fn figure(value: Option<f64>, digits: usize) -> String {
 
 /// One run in one line, for those who wait.
 pub fn line(workload: &str, run: &Run) -> String {
-    let side = match run.side {
-        Side::Ours => "ours",
-        Side::Qemu => "QEMU",
-        Side::Copy => "copy",
-    };
+    let side = side_name(run.side);
     let begin = format!("{workload:<9} pair {} {side}", run.pair);
     match (&run.measures, &run.error, run.mib_per_s) {
         (Some(measures), _, _) => {
@@ -323,6 +406,47 @@ mod tests {
             "{text}"
         );
         assert!(text.contains("takes 8.5 times as long"), "{text}");
+    }
+
+    #[test]
+    fn each_side_has_its_own_spread() {
+        let runs = vec![
+            Run::example(1, Side::Ours, 100.0),
+            Run::example(2, Side::Ours, 300.0),
+            Run::example(1, Side::QemuShort, 1000.0),
+            Run::example(2, Side::QemuShort, 600.0),
+            Run::failed(3, Side::QemuShort, &anyhow::anyhow!("abandoned")),
+            Run {
+                mib_per_s: Some(900.0),
+                ..Run::new(1, Side::Copy)
+            },
+        ];
+        let summary = Summary::new(&crate::workload::PLAIN, 3, runs);
+        assert_eq!(
+            spread_row(&summary, Side::QemuShort).unwrap()[1..5],
+            [
+                "QEMU, 15 ms",
+                "2 of 3",
+                "800 (600 to 1000)",
+                "0.30 (0.10 to 0.50)"
+            ]
+        );
+        assert_eq!(spread_row(&summary, Side::Copy).unwrap()[8], "900 (900 to 900)");
+        assert_eq!(spread_row(&summary, Side::Qemu), None);
+        assert_eq!(summary.ratio.total, None);
+    }
+
+    #[test]
+    fn encrypted_and_plaintext_ratios_cover_the_same_workloads() {
+        let rows = [
+            ("zipf", 1.0, Some(900.0)),
+            ("idle", 150.0, Some(600.0)),
+            ("idle-plaintext", 90.0, Some(100.0)),
+        ];
+        assert_eq!(encryption(&Report::example(&rows[..2])), None);
+        let text = encryption(&Report::example(&rows)).unwrap();
+        assert!(text.contains("encrypted 0.25, plaintext 0.90,"), "{text}");
+        assert!(text.ends_with("plaintext 1.50."), "{text}");
     }
 
     #[test]

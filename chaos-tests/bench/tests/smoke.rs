@@ -80,14 +80,23 @@ fn assert_has(done: &Done, row: &str, figures: &[&str]) {
     assert_eq!(found["runs"].as_array().map(Vec::len), Some(2), "{found:#}");
 }
 
-/// The first workload was raced against the configuration with the shortest trial, and the table names it.
+/// The first workload was raced against the configuration with the shortest median trial, and the table names it.
 fn assert_raced_the_fastest_trial(done: &Done) {
     let peer = &done.json["workloads"][0]["peer"];
     let trials = peer["trials"].as_array().unwrap().iter();
-    let finished =
-        trials.filter_map(|trial| Some((trial["total_ms"].as_f64()?, trial["configuration"].as_str()?)));
-    let (_, fastest) = finished.min_by(|one, other| one.0.total_cmp(&other.0)).unwrap();
-    assert_eq!(peer["configuration"], fastest, "{peer:#}");
+    let fastest = peer["configuration"].as_str().unwrap();
+    let own = trials.clone().filter(|trial| trial["configuration"] == fastest);
+    assert_eq!(own.count(), 3, "{peer:#}");
+    let median_ms = |name: &Value| {
+        let own = trials.clone().filter(|trial| trial["configuration"] == *name);
+        let mut totals: Vec<f64> = own.filter_map(|trial| trial["total_ms"].as_f64()).collect();
+        totals.sort_by(f64::total_cmp);
+        totals.get(1).copied().unwrap_or(f64::INFINITY)
+    };
+    let best_ms = median_ms(&peer["configuration"]);
+    for trial in trials.clone() {
+        assert!(best_ms <= median_ms(&trial["configuration"]), "{peer:#}");
+    }
     assert!(done.table.contains(&format!(" {fastest} |")), "{}", done.table);
     assert!(peer["version"].is_string(), "{peer:#}");
 }
@@ -117,7 +126,9 @@ fn one_pair_of_a_small_guest_gives_figures_a_table_and_a_picture() {
         assert!(smoke[side]["bytes"].as_f64() > Some(16e6), "{smoke:#}");
     }
     assert!(smoke["copy"]["mib_per_s"].as_f64() > Some(0.0), "{smoke:#}");
-    assert_eq!(smoke["runs"].as_array().map(Vec::len), Some(3), "{smoke:#}");
+    assert_eq!(smoke["runs"].as_array().map(Vec::len), Some(4), "{smoke:#}");
+    assert_eq!(smoke["runs"][3]["side"], "qemu_short");
+    assert!(done.table.contains("QEMU, 15 ms |"), "{}", done.table);
     assert_raced_the_fastest_trial(&done);
     for figure in ["total", "guest_gap", "cpu"] {
         assert!(smoke["ratio"][figure].as_f64() > Some(0.0), "{figure}: {smoke:#}");

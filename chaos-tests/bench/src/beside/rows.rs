@@ -177,7 +177,7 @@ pub fn table(report: &Report, figures: &[Figure]) -> String {
 pub fn line(run: &Run, figures: &[Figure]) -> String {
     let side = match run.side {
         Side::Ours => "ours",
-        Side::Qemu => "QEMU",
+        Side::Qemu | Side::QemuShort => "QEMU",
         Side::Copy => "copy",
     };
     let said = match &run.error {
