@@ -99,6 +99,16 @@ pub fn build_bench() -> Outcome<PathBuf> {
     Ok(target_dir()?.join("debug/drover-bench"))
 }
 
+/// Builds the benchmark of the migration engine, which needs only the VMM's dependencies, and puts it aside.
+pub fn build_engine_bench() -> Outcome<PathBuf> {
+    let (package, name) = (VMM.0, "engine");
+    show(cargo().args(["build", "--release", "-p", package, "--example", name]))?;
+    let target = target_dir()?;
+    let aside = target.join("bench-bin");
+    put_aside(&target.join("release/examples"), &aside, &[(package, name)])?;
+    Ok(aside.join(name))
+}
+
 /// Builds the probe guest.
 pub fn build_probe(target: &Path) -> Outcome<PathBuf> {
     show(cargo().args(["build", "-p", "drover-probe", "--profile", "guest"]))?;

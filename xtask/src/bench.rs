@@ -1,4 +1,5 @@
-//! The benchmark's set-up; what it measures and how is in `chaos-tests/bench/` and docs/internals/bench.md.
+//! The benchmark's set-up; what it measures and how is in `chaos-tests/bench/`, `vmm/examples/engine/` and
+//! docs/internals/bench.md.
 //!
 //! The daemons are built as they are installed (deploy/INSTALL.md), as QEMU is, and put aside so that a build meanwhile does not
 //! change what is measured.
@@ -9,12 +10,14 @@ use std::os::unix::process::CommandExt;
 use std::process::Command;
 
 use crate::Outcome;
-use crate::artifacts::{build_backup, build_bench, build_installed, build_probe, build_scale, target_dir};
+use crate::artifacts::{
+    build_backup, build_bench, build_engine_bench, build_installed, build_probe, build_scale, target_dir,
+};
 use crate::setup::{Need, is_root, kvm_problem, prepare};
 use crate::tool::{ROOT, ask, command, typed};
 
-/// The benchmarks and their options, each with a value. Their values are judged by `drover-bench` and `drover-scale`.
-const BENCHMARKS: [(&str, &[&str]); 13] = [
+/// The benchmarks and their options, each with a value. Their values are judged by the programs that measure.
+const BENCHMARKS: [(&str, &[&str]); 14] = [
     ("api", &["--json", "--runs"]),
     (
         "backup",
@@ -31,6 +34,7 @@ const BENCHMARKS: [(&str, &[&str]); 13] = [
         ],
     ),
     ("drain", &["--json", "--runs"]),
+    ("engine", &["--json", "--runs", "--only", "--size-mib"]),
     (
         "failover",
         &[
@@ -82,9 +86,11 @@ const BENCHMARKS: [(&str, &[&str]); 13] = [
 ];
 
 const USAGE: &str = "\
-usage: cargo xtask bench migration|storage|backup|failover|drain|api|scale|vmm|disk|net|limits|firewall|firmware [options]
+usage: cargo xtask bench migration|engine|storage|backup|failover|drain|api|scale|vmm|disk|net|limits|firewall|firmware [options]
 
   migration        one guest moved by us and by QEMU in turns
+  engine           the migration engine's CPU time (rows plaintext, tls) beside its limits (copy, cipher), its serial stages
+                   (serial), and the bytes sent for a hot set (sparse-32G, sparse-128G); needs no KVM
   storage          disks that move while the guest writes (rows move, move-slow, move-1T, and move-busy if it is named), moves
                    and clones of a stopped VM's disk (move-offline, clone-xfs, clone-ceph), requests on Ceph
                    (rbd-read-1, rbd-read-32, rbd-write-32), and a failover on Ceph (rbd-failover)
@@ -128,7 +134,7 @@ usage: cargo xtask bench migration|storage|backup|failover|drain|api|scale|vmm|d
   --tail N         migration: adds N migrations in a row, for the percentiles of the blackout; with --only none nothing else
   --tail-workload NAME
                    migration: the workload of --tail, hot-64M by default
-  --size-mib N     backup: the size of the disk, 8192 by default; disk: 2048
+  --size-mib N     backup: the size of the disk, 8192 by default; disk: 2048; engine: the used memory, 1024
   --folder DIR     disk: a folder on the storage to measure, /var/tmp by default
   --increments N   backup: increments before the last restore, 100 by default
   --vms N          backup: VMs in the listed store, 500 by default
@@ -137,7 +143,7 @@ usage: cargo xtask bench migration|storage|backup|failover|drain|api|scale|vmm|d
   --seconds N      scale: length of the steady load, 600 by default; failover: length of every outage; disk: of a run, 2;
                    backup: of the outage, 300
   --runs N         the others: runs of each side a row, or hosts that die, 5 by default; firewall, firmware, storage: 3;
-                   backup, limits: 1";
+                   backup, limits: 1; engine: 9";
 
 /// Runs the benchmark with `words` behind `bench`; returns only if it cannot be started.
 pub fn run(words: &[&str]) -> Outcome<()> {
@@ -147,6 +153,11 @@ pub fn run(words: &[&str]) -> Outcome<()> {
         let aside = build_scale()?;
         let mut bench = Command::new(aside.join("drover-scale"));
         bench.args(rest).arg("--binaries").arg(aside);
+        return exec(bench);
+    }
+    if let ["engine", rest @ ..] = words {
+        let mut bench = Command::new(build_engine_bench()?);
+        bench.args(rest);
         return exec(bench);
     }
     if !is_root() {

@@ -122,7 +122,7 @@ impl TestBinary {
         let target = message["target"]["name"].as_str()?;
         let id = match message["target"]["kind"][0].as_str()? {
             "test" => format!("{package}::{target}"),
-            "bin" => format!("{package}::bin/{target}"),
+            kind @ ("bin" | "example") => format!("{package}::{kind}/{target}"),
             _ => package.clone(),
         };
         let folder = Path::new(message["manifest_path"].as_str()?).parent()?.to_owned();
@@ -183,6 +183,7 @@ mod tests {
         assert_eq!(id("test").as_deref(), Some("drover-state::rules"));
         assert_eq!(id("lib").as_deref(), Some("drover-state"));
         assert_eq!(id("bin").as_deref(), Some("drover-state::bin/rules"));
+        assert_eq!(id("example").as_deref(), Some("drover-state::example/rules"));
         assert_eq!(TestBinary::parse(&line("bin", false)), None);
         assert_eq!(TestBinary::parse(r#"{"reason":"build-finished"}"#), None);
     }

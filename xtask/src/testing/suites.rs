@@ -421,6 +421,7 @@ pub const SUITES: &[Suite] = &[
         content: Content::Tests(&[
             Entry::new("drover-probe::qemu ", Load::Guest),
             alone("drover-bench::smoke "),
+            light("drover-vmm::example/engine "),
         ]),
     },
     Suite {
