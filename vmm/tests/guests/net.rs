@@ -62,8 +62,13 @@ fn a_guest_answers_echoes_through_its_tap_and_interrupts_arrive() {
     needs_kvm!();
     needs_lan!();
     let world = World::new();
-    let (machine, pinger) = answering(&world, EVERY, 1);
-    pinger.await_answers(50);
+    let (machine, pinger) = answering(&world, 3 * EVERY, 1);
+    // A slow guest gets one interrupt for many frames.
+    for field in ["net_rx", "net_answered", "net_irqs"] {
+        await_console(machine.console(), field, |seen| {
+            seconds(seen, field).last() > Some(&20)
+        });
+    }
     // More than the guest's rings hold, as after a stall of the host.
     pinger.add_burst(150);
     pinger.await_answers(200);
@@ -71,10 +76,6 @@ fn a_guest_answers_echoes_through_its_tap_and_interrupts_arrive() {
     let outside = Outside::of(&pinger.stop());
     println!("{outside:?}\n{}", text(machine.console()));
     assert_eq!((outside.lost.as_slice(), outside.twice), ([].as_slice(), 0));
-    let seen = text(machine.console());
-    for field in ["net_rx", "net_answered", "net_irqs"] {
-        assert!(seconds(&seen, field).last() > Some(&20), "{field}:\n{seen}");
-    }
 }
 
 /// Moves the VM from `source` to a new VMM for the next epoch on the other host, with the other tap.
