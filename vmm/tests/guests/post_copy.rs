@@ -145,7 +145,8 @@ fn empty_memory_that_arrives_by_post_copy_takes_none_at_the_target() {
 
 #[test]
 fn a_source_that_ends_while_pages_are_missing_takes_the_vm_with_it_and_nothing_runs_with_holes() {
-    if !can() {
+    // Without poisoned pages the target ends its process, which is also the test's.
+    if !can() || !require(&[Capability::UserfaultfdPoison]) {
         return;
     }
     let world = World::new();
