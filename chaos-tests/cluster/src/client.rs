@@ -75,6 +75,14 @@ pub fn has_ended(migration: &Migration) -> bool {
     matches!(migration.phase(), MigrationPhase::Done | MigrationPhase::Aborted)
 }
 
+/// The error of a call. A broken connection or a timeout has no code of its own, and counts as `no_leader`.
+fn error_of(status: &Status) -> ApiError {
+    match status.metadata().contains_key(CODE_KEY) {
+        true => ApiError::from(status),
+        false => ApiError::new(Code::NoLeader, status.message()),
+    }
+}
+
 /// A connection to all controllers, with one identity.
 pub struct Client {
     runtime: Runtime,
@@ -136,11 +144,7 @@ impl Client {
         self.runtime
             .block_on(send(client, request))
             .map(Response::into_inner)
-            .map_err(|status| match status.metadata().contains_key(CODE_KEY) {
-                true => ApiError::from(&status),
-                // The connection to this controller broke.
-                false => ApiError::new(Code::NoLeader, status.message()),
-            })
+            .map_err(|status| error_of(&status))
     }
 
     /// Sends an encoded request for `method`, such as `Controller/GetVm`, to one controller, and waits for its answer to begin.
@@ -157,7 +161,7 @@ impl Client {
             grpc.server_streaming(request, path, drover_proto::unary::Encoded)
                 .await
         });
-        answer.map(drop).map_err(|status| ApiError::from(&status))
+        answer.map(drop).map_err(|status| error_of(&status))
     }
 
     /// The cluster's members and leader, according to one controller.

@@ -67,17 +67,25 @@ fn assert_ctl_refuses_newer_options(cluster: &Cluster) {
 
 fn assert_follower_refuses_newer_fields(client: &Client, follower: usize) {
     let check = |sample: &Sample| {
-        let answer = client.send_encoded(follower, &format!("Controller/{}", sample.root), sample.bytes);
-        let is_refused = answer.as_ref().is_err_and(|fault| {
-            fault.code == Code::ProtocolVersion && fault.message.contains("needs feature level")
-        });
         // A rule for its value gives this field level 3 in a request.
         let level = if sample.path == "volume.kept_for" {
             3
         } else {
             sample.level
         };
-        assert_eq!(is_refused, level > released_level(), "{sample:?}: {answer:?}");
+        let is_newer = level > released_level();
+        let method = format!("Controller/{}", sample.root);
+        let answer = await_some("the follower's answer", || {
+            match client.send_encoded(follower, &method, sample.bytes) {
+                // At level 0 a refusal comes only a second before the call's time limit.
+                Err(fault) if is_newer && fault.code == Code::NoLeader => Err(format!("{sample:?}: {fault}")),
+                answer => Ok(answer),
+            }
+        });
+        let is_refused = answer.as_ref().is_err_and(|fault| {
+            fault.code == Code::ProtocolVersion && fault.message.contains("needs feature level")
+        });
+        assert_eq!(is_refused, is_newer, "{sample:?}: {answer:?}");
     };
     // The follower serves connections to guests itself, and users may not call `NoteImport`.
     let is_forwarded = |sample: &&Sample| {
