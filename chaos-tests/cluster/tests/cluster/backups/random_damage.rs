@@ -43,6 +43,8 @@ fn two_generations(cluster: &StorageCluster) -> [Saved; 3] {
     write_noise(cluster, ROOT, 1, 5);
     let third = back_up(cluster);
     assert_eq!(third.generation, 2, "{third:?}");
+    // A new generation makes the leader schedule a verification, which finds the pack again.
+    await_problems(cluster, &[]);
     cluster.await_no_leftovers();
     [saved(third), second, first]
 }
