@@ -41,10 +41,11 @@ fn close_witness_ports(cluster: &Cluster) {
     }
 }
 
-/// Waits until the terms of these hosts name `count` witnesses. The leader delays such a change on purpose.
+/// Waits until the terms of these hosts name `count` witnesses. The leader delays such a change on purpose, and a
+/// new leader begins that delay again.
 fn await_witness_count(cluster: &Cluster, hosts: Range<usize>, count: usize) {
     await_within(
-        USELESS_TIME + wait_timeout(),
+        USELESS_TIME * 2 + wait_timeout(),
         &format!("{count} witnesses"),
         || {
             std::thread::sleep(CHECK_INTERVAL);

@@ -114,8 +114,10 @@ fn open_the_firewall_late(mode: &str, port: u16) {
     };
     (0..HOSTS).for_each(|host| cluster.network.block_port(cluster.machine_of_host(host), port));
     crate::released::await_newest_level(&cluster.client);
-    ctl(&cluster, &format!("cluster set --witnesses {mode}"));
+    // A host that registers first on the leader's machine would pass a survey, together with the other two controllers.
+    ctl(&cluster, "cluster set --witnesses none");
     cluster.start_agents();
+    ctl(&cluster, &format!("cluster set --witnesses {mode}"));
     boot_on(&cluster, VM, 0);
     await_some("the leader to reject a witness", || {
         let log = std::fs::read_to_string(cluster.controller_dir(cluster.leader()).join("log"));
