@@ -160,7 +160,8 @@ fn a_full_or_unwritable_folder_only_gets_a_warning() {
     run("mount", &["-o", "remount,bind,ro", path]);
     assert_finds(&vm.store, "write warns", Code::StoreRefused, "--read-only");
     assert!(vm.read_backup(&backup).unwrap() == disk(0));
-    run("umount", &[path]);
+    // The child of another test may hold a file of this mount between its fork and its exec.
+    run("umount", &["--lazy", path]);
 }
 
 #[test]

@@ -100,7 +100,8 @@ fn write_to_a_full_folder_fails_without_leaving_a_partial_file() {
     assert_eq!(names(&*store, REPOSITORY, FileKind::Index).unwrap(), [first]);
     put(&*store, FileKind::Index, &vec![1; 900 << 10]).unwrap();
 
-    run("umount", &[path]);
+    // The child of another test may hold a file of this mount between its fork and its exec.
+    run("umount", &["--lazy", path]);
     assert_fails(
         put(&*store, FileKind::Index, b"second"),
         Code::StoreRefused,
