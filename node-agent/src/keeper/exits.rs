@@ -137,7 +137,8 @@ mod tests {
         }
     }
 
-    #[tokio::test]
+    // A paused clock stands still during blocking work, so a slow read cannot time out.
+    #[tokio::test(start_paused = true)]
     async fn markers_override_the_last_state() {
         let dir = tempfile::tempdir().unwrap();
         note_host_left(dir.path()).unwrap();
