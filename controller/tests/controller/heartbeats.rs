@@ -102,6 +102,8 @@ async fn grant_reflects_a_stop_that_is_committed_but_not_applied() {
 async fn host_stays_up_during_a_registration_that_outlasts_its_lease() {
     let mut timing = usual();
     timing["settings"]["lease_ms"] = 2_000.into();
+    // A pending registration counts as contact once per heartbeat interval. The rest of the timeout is room for stalls.
+    timing["settings"]["heartbeat_ms"] = 50.into();
     let cluster = Cluster::start(1, &timing).await;
     let (node, mut agent) = (cluster.node(0), agent(&cluster, 0, "host1"));
     let is_formed = || (node.read(State::feature_level) == FEATURE_LEVEL).then_some(());

@@ -70,11 +70,7 @@ async fn no_power_is_cut_if_the_url_now_leads_to_another_host() {
     let cluster = Cluster::start(1, &usual()).await;
     let admin = admin(&cluster).await;
     let mut host1 = agent(&cluster, 0, "host1");
-    let request = v1::RegisterHostRequest {
-        spec: Some(spec("host1")),
-        ..Default::default()
-    };
-    host1.register_host(request).await.unwrap();
+    let heartbeats = keep_up(&cluster, 0, "host1", spec("host1")).await;
     beat(&mut host1, "host1").await;
     user(&cluster, 0).create_vm(create("vm1")).await.unwrap();
     desired(&mut host1, "host1", |desired| !desired.vms.is_empty()).await;
@@ -90,8 +86,9 @@ async fn no_power_is_cut_if_the_url_now_leads_to_another_host() {
         json!(if is_up { "host1" } else { "host2" })
     })
     .await;
-    beat(&mut host1, "host1").await;
     admin.post("/hosts/host1/bmc", bmc).await.done();
+    beat(&mut host1, "host1").await;
+    heartbeats.abort();
 
     let problem = until("the power cut is given up", || {
         cluster

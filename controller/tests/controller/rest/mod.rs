@@ -33,6 +33,7 @@ mod volume_lists;
 use std::time::Duration;
 
 use drover_proto::v1;
+use tokio::task::AbortHandle;
 
 use crate::support::Cluster;
 use crate::support::callers::{agent, host_spec};
@@ -54,8 +55,8 @@ async fn host(cluster: &Cluster, at: usize, name: &'static str, agent_addr: &str
     keep_up(cluster, at, name, spec).await;
 }
 
-/// Registers a host, and keeps it up for as long as the test lasts.
-async fn keep_up(cluster: &Cluster, at: usize, name: &'static str, spec: v1::HostSpec) {
+/// Registers a host, and keeps it up until the test ends or aborts the returned task.
+async fn keep_up(cluster: &Cluster, at: usize, name: &'static str, spec: v1::HostSpec) -> AbortHandle {
     let mut host = agent(cluster, at, name);
     let request = v1::RegisterHostRequest {
         spec: Some(spec),
@@ -73,5 +74,6 @@ async fn keep_up(cluster: &Cluster, at: usize, name: &'static str, spec: v1::Hos
             let _ = host.heartbeat(request).await;
             tokio::time::sleep(Duration::from_millis(500)).await;
         }
-    });
+    })
+    .abort_handle()
 }
