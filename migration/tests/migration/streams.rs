@@ -233,8 +233,8 @@ fn target_accepts_page_streams_only_from_its_source() {
     }
 }
 
-/// An offset in the first batch of pages of a stream.
-const IN_BATCH: usize = 300 << 10;
+/// An offset in the first batch of pages of a stream, which has about 192 KiB or more. A stream may get no second batch.
+const IN_BATCH: usize = 120 << 10;
 
 /// A fault injected into a page stream.
 #[derive(Clone, Copy, Debug, PartialEq)]
