@@ -50,8 +50,10 @@ pub fn run_and_freeze_twice(machine: &Machine) {
         has_seconds(2)(text)
     });
     await_state(machine, VmmState::Frozen);
-    grant_for(machine, 200_000_000);
-    await_state(machine, VmmState::Running);
+    // On a busy host a short lease can end before its state is read.
+    await_console(machine.console(), "second run", |_| {
+        grant_for(machine, 200_000_000).state() == VmmState::Running
+    });
     await_state(machine, VmmState::Frozen);
 }
 
