@@ -12,7 +12,7 @@ use tonic::service::Routes;
 use tonic::{Request, Response, Status};
 
 use crate::PATIENCE;
-use crate::keeper_tests::{end_keeper, offer_terms, serve_witness, start_agent, world};
+use crate::keeper_tests::{end_keeper, offer_terms, serve_witness, start_agent, until_keeper, world};
 use crate::vm_tests::started;
 use crate::world::{World, kill_9, lives};
 
@@ -45,7 +45,8 @@ fn run_of(vm: &str) -> RunId {
     }
 }
 
-/// Starts vm1 and vm2, and waits until the keeper names both. Also returns the info of vm1 and the keeper's calls.
+/// Starts vm1 and vm2, and waits until the keeper names both and watches the process of vm1. Also returns the info of vm1
+/// and the keeper's calls.
 async fn start_two_guests(world: &World) -> (Agent, VmmInfo, watch::Receiver<KeeperRuns>) {
     let agent = start_agent(world, "1").await;
     world.fleet.say(|script| {
@@ -63,7 +64,18 @@ async fn start_two_guests(world: &World) -> (Agent, VmmInfo, watch::Receiver<Kee
         Routes::new(WitnessServer::new(Recorder(heard)))
     });
     next_call(&mut calls, |runs| runs.extended == ["vm1", "vm2"].map(run_of)).await;
+    // The keeper names a run first, because its lease must not wait for the search for its process.
+    until_keeper(world, "watches vm1", |keeper| has_pidfd(keeper.pid, vmm.pid)).await;
     (agent, vmm, calls)
+}
+
+/// Whether the process `holder` has a descriptor for the process `watched` (`proc_pid_fdinfo`(5)).
+fn has_pidfd(holder: u32, watched: u32) -> bool {
+    let line = format!("\nPid:\t{watched}\n");
+    fs::read_dir(format!("/proc/{holder}/fdinfo"))
+        .unwrap()
+        .filter_map(|entry| fs::read_to_string(entry.ok()?.path()).ok())
+        .any(|info| info.contains(&line))
 }
 
 async fn next_call(
@@ -90,8 +102,6 @@ pub async fn keeper_reports_a_killed_vmm_whose_folder_is_deleted() {
     let world = world().await;
     let (agent, vmm, mut calls) = start_two_guests(&world).await;
     drop(agent);
-    // The keeper gets one more round to find the process through its folder.
-    next_call(&mut calls, |_| true).await;
     fs::remove_dir_all(world.folder("e1-start")).unwrap();
     let while_alive = next_call(&mut calls, |_| true).await;
     kill_9(&vmm);
