@@ -14,9 +14,9 @@ use drover_proto::Code;
 use drover_proto::v1::{ExitedRun, RunId, VmmInfo, VmmState};
 use tokio::io::Interest;
 use tokio::io::unix::AsyncFd;
-use tokio::time::sleep;
+use tokio::task::spawn_blocking;
+use tokio::time::{sleep, timeout};
 
-use crate::host::background::within;
 use crate::host::process::{listener_pid, open_pidfd};
 use crate::host::store::{has_host_left, was_forced_off};
 
@@ -67,15 +67,27 @@ pub(super) struct Markers {
 }
 
 impl Markers {
-    /// Returns `None` if the folder hangs.
-    pub(super) async fn read(folder: &Path) -> Option<Self> {
+    /// Hangs for as long as the folder does.
+    pub(super) async fn read(folder: &Path) -> Self {
         let folder = folder.to_owned();
         let read = move || Self {
             forced_off: was_forced_off(&folder),
             host_left: has_host_left(&folder),
         };
-        within(MARKERS_TIMEOUT, read).await
+        spawn_blocking(read).await.unwrap_or_default()
     }
+}
+
+/// Passes the result of `read` to `record`. If that is late, `record` is first called without markers.
+pub(super) async fn record_in_time(read: impl Future<Output = Markers>, mut record: impl FnMut(Markers)) {
+    let mut read = std::pin::pin!(read);
+    let markers = if let Ok(markers) = timeout(MARKERS_TIMEOUT, &mut read).await {
+        markers
+    } else {
+        record(Markers::default());
+        read.await
+    };
+    record(markers);
 }
 
 /// The report for a VMM that has ended, given its `last` answer. `None`: only the agent may report this end.
@@ -137,18 +149,36 @@ mod tests {
         }
     }
 
-    // A paused clock stands still during blocking work, so a slow read cannot time out.
     #[tokio::test(start_paused = true)]
+    async fn late_markers_correct_the_report() {
+        for (delay, expected) in [
+            (MARKERS_TIMEOUT / 2, &[true][..]),
+            (MARKERS_TIMEOUT * 2, &[false, true]),
+        ] {
+            let read = async {
+                sleep(delay).await;
+                Markers {
+                    forced_off: true,
+                    host_left: false,
+                }
+            };
+            let mut reports = Vec::new();
+            record_in_time(read, |markers| reports.push(markers.forced_off)).await;
+            assert_eq!(reports, expected);
+        }
+    }
+
+    #[tokio::test]
     async fn markers_override_the_last_state() {
         let dir = tempfile::tempdir().unwrap();
         note_host_left(dir.path()).unwrap();
-        let markers = Markers::read(dir.path()).await.unwrap();
+        let markers = Markers::read(dir.path()).await;
         assert_eq!(
             powered_off(&granted(VmmState::Exited, None), markers),
             Some(false)
         );
         std::fs::write(dir.path().join(FORCED_OFF), "").unwrap();
-        let markers = Markers::read(dir.path()).await.unwrap();
+        let markers = Markers::read(dir.path()).await;
         assert_eq!(
             powered_off(&granted(VmmState::Running, None), markers),
             Some(true)
@@ -174,7 +204,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         for folder in [dir.path().to_owned(), dir.path().join("deleted")] {
             let exit = LinuxExits.wait_for_exit(&folder);
-            assert!(tokio::time::timeout(3 * RETRY_INTERVAL, exit).await.is_err());
+            assert!(timeout(3 * RETRY_INTERVAL, exit).await.is_err());
         }
     }
 }

@@ -12,7 +12,7 @@ use tokio::sync::watch;
 use tokio::task::{AbortHandle, JoinSet};
 use tokio::time::timeout;
 
-use super::exits::{Markers, VmmExits, exited_run, is_final};
+use super::exits::{Markers, VmmExits, exited_run, is_final, record_in_time};
 use super::tasks::Shared;
 use crate::util::clock::boottime_ns;
 use crate::vmm::handle::call_vmm;
@@ -80,11 +80,12 @@ async fn follow_vmm(shared: Arc<Shared>, folder: PathBuf, link: Link, exits: Arc
             .ended(&folder, run, last.without_lease, boottime_ns());
         shared.reschedule.notify_one();
     };
-    record(Markers::read(&folder).await.unwrap_or_default());
+    record_in_time(Markers::read(&folder), &record).await;
     if lingers {
         // A person may still force a failed VM off.
         exit.await;
-        if let Some(markers) = Markers::read(&folder).await.filter(|markers| markers.forced_off) {
+        let markers = Markers::read(&folder).await;
+        if markers.forced_off {
             record(markers);
         }
     }
