@@ -24,12 +24,16 @@ pub(super) const ANY_LEVEL: Since = Since::new("", 0);
 pub(super) fn check(consensus: &Consensus, field: Since) -> BoxFuture<'_, Result<(), ApiError>> {
     Box::pin(async move {
         let is_raised = |state: &State| state.feature_level() > 0;
+        let is_formed = |state: &State| !state.cluster_id().is_empty();
         if field == ANY_LEVEL {
-            consensus.wait_until(ANY_LEVEL_WAIT, is_raised).await;
+            // Forming a cluster can take longer than the wait for its level.
+            if consensus.wait_until(FIRST_LEVEL_WAIT, is_formed).await {
+                consensus.wait_until(ANY_LEVEL_WAIT, is_raised).await;
+            }
             return Ok(());
         }
         consensus.wait_until(FIRST_LEVEL_WAIT, is_raised).await;
-        if consensus.read(|state| state.cluster_id().is_empty()) {
+        if !consensus.read(is_formed) {
             let message = "this controller has not received the cluster's state yet; try again";
             return Err(ApiError::new(Code::NoLeader, message));
         }
