@@ -57,10 +57,6 @@ const YIELD_TIME: Duration = Duration::from_millis(20);
 /// Timeout for reading the target's `Refusal` after a connection was closed.
 const REFUSAL_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Maximum number of streams that connect at the same time. A target's listener serves no further connection until one of
-/// these has joined.
-const CONNECTING_MAX: u32 = 16;
-
 /// The source's parameters for a migration.
 #[derive(Clone, Debug)]
 pub struct Params {
@@ -469,22 +465,19 @@ impl<'env, S: Stream + 'env, D: Dial<S>> Driver<'_, 'env, S, D> {
         let kind = ConnectionKind::Pages {
             plaintext: self.plaintext,
         };
-        while self.streams < count {
-            let connecting = (count - self.streams).min(CONNECTING_MAX);
-            for (index, stream) in (self.streams..).zip(self.dial.several(kind, connecting)) {
-                let mut stream = FramedStream::new(stream?, self.idle_timeout, self.control)?;
-                stream.send(&Message::Join(Join {
-                    token: token.to_vec(),
-                    stream: index,
-                }))?;
-                // Both sides start a new frame sequence after the join.
-                let stats = self.pool.stats(index);
-                let stream = FramedStream::new(stream.into_stream(), self.idle_timeout, stats)?;
-                self.pool
-                    .spawn_worker(self.scope, PageSender::for_page_stream(stream, stats, page_lists))?;
-            }
-            self.streams += connecting;
+        for (index, stream) in (0..).zip(self.dial.several(kind, count)) {
+            let mut stream = FramedStream::new(stream?, self.idle_timeout, self.control)?;
+            stream.send(&Message::Join(Join {
+                token: token.to_vec(),
+                stream: index,
+            }))?;
+            // Both sides start a new frame sequence after the join.
+            let stats = self.pool.stats(index);
+            let stream = FramedStream::new(stream.into_stream(), self.idle_timeout, stats)?;
+            self.pool
+                .spawn_worker(self.scope, PageSender::for_page_stream(stream, stats, page_lists))?;
         }
+        self.streams = count;
         self.tuner = StreamTuner::new(self.tuner.active(), count);
         self.pool.use_streams(self.tuner.active(), false);
         Ok(())

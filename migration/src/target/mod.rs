@@ -4,8 +4,8 @@
 //!
 //! | part | from | until | by |
 //! | --- | --- | --- | --- |
-//! | `pause` | the call that stops the vCPUs | all vCPUs stopped | source |
-//! | `last_pages` | all vCPUs stopped | the final set was complete at the target | both |
+//! | `pause` | the call that stops the vCPUs | the vCPUs are stopped and the disks flushed | source |
+//! | `last_pages` | the end of `pause` | the final set was complete at the target | both |
 //! | `state` | the final set was complete at the target | the state is restored: Ready | target |
 //! | `commit` | Ready | the grant for the new epoch arrived | the target's VMM |
 //! | `resume` | that grant | the vCPUs run | the target's VMM |

@@ -25,13 +25,15 @@ use super::tls::{HostStream, accept_plain, accept_tls};
 use super::{IDLE_TIMEOUT, POLL_INTERVAL, SLOW_PEER_FACTOR, failure, is_timeout};
 use crate::codec::{Frame, Message, Refusal};
 use crate::control::Control;
+use crate::handshake::STREAMS_MAX;
 use crate::stream_auth::StreamAuth;
 
 /// Minimum time before a pending handshake can be evicted for a waiting connection.
 const HANDSHAKE_SLOT_MIN: Duration = Duration::from_secs(2);
 /// Maximum number of concurrent handshakes; further connections wait. The source waits for at least [`IDLE_TIMEOUT`],
-/// so locking it out takes about thirty earlier connections that all stall their handshakes.
-const HANDSHAKES_MAX: usize = 16;
+/// so locking it out takes about sixty earlier connections that all stall their handshakes. All streams of a source fit, so
+/// none evicts another.
+const HANDSHAKES_MAX: usize = STREAMS_MAX as usize;
 /// Timeout for the next page stream to connect. A source may open its streams sequentially.
 const NEXT_STREAM_TIMEOUT: Duration = IDLE_TIMEOUT.saturating_mul(SLOW_PEER_FACTOR);
 /// Interval at which running handshakes are polled.

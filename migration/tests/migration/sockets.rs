@@ -453,7 +453,7 @@ fn drip(mut stream: TcpStream, begun: &mpsc::Sender<()>) {
 #[test]
 fn slow_handshakes_of_other_peers_do_not_block_the_source() {
     // More than the listener's limit of concurrent handshakes.
-    const STRANGERS: usize = 20;
+    const STRANGERS: u32 = drover_migration::handshake::STREAMS_MAX + 4;
     let cluster = Cluster::new();
     let (guest, target_vm) = (Guest::start(), FakeVm::new(PAGES));
     let (host1, host2) = (cluster.host("host1"), cluster.host("host2"));
