@@ -132,6 +132,7 @@ impl Server {
     pub(super) fn send(&self, call: &Call, url: impl Fn() -> Url) -> Result<Response<Bytes>, ApiError> {
         let mut first_failure = None;
         let mut pause = PAUSE_MIN;
+        let mut last_answer = None;
         loop {
             let outcome = self.attempt(call, &url());
             if call.reports_io_errors
@@ -160,7 +161,11 @@ impl Server {
                 FIRST_RETRY_TIME_MAX
             };
             if first_failure.get_or_insert_with(Instant::now).elapsed() >= patience {
-                break outcome;
+                // A server that refuses an upload closes the connection, and that can destroy its answer.
+                break outcome.or_else(|error| last_answer.ok_or(error));
+            }
+            if !call.body.is_empty() {
+                last_answer = outcome.ok().or(last_answer);
             }
             // Add jitter, so that throttled hosts do not all retry at once.
             let percent = 50 + RandomState::new().hash_one(()) % 51;

@@ -155,6 +155,27 @@ fn a_bad_sector_costs_one_block_and_no_wait() {
 }
 
 #[test]
+fn a_full_server_is_recognised_although_its_later_answers_are_lost() {
+    if !require(&[Capability::Rclone]) {
+        return;
+    }
+    let (mut site, uploads) = (Site::new(), AtomicUsize::new(0));
+    site.vm.timing.retry = Duration::from_millis(200);
+    site.intercept(move |head| {
+        let is_upload = head.starts_with("POST") && head.contains("/locks/");
+        is_upload.then(|| match uploads.fetch_add(1, Ordering::Relaxed) {
+            0 => response(500, 0, 0),
+            _ => String::new(),
+        })
+    });
+    assert_fails(
+        site.vm.write_backup(&site.disk, "", 1),
+        Code::StoreFull,
+        "probably full",
+    );
+}
+
+#[test]
 fn throttling_and_oversized_answers_are_no_damage() {
     if !require(&[Capability::Rclone]) {
         return;
