@@ -31,7 +31,7 @@ usage: cargo xtask <command>
   sim                  real controllers and agents under simulated faults, 1,000 seeds; `sim --help` has the options
   chaos                random kill points during migrations, a thousand of them; `chaos --help` has the options
   chaos --hosts        hosts and controllers that are lost in all ways while VMs run on five hosts
-  bench migration      one guest moved by us and by QEMU in turns, measured side by side; docs/internals/bench.md has the options
+  bench migration      one guest moved by us and by QEMU in turns, measured side by side; `bench` alone lists the options
   bench engine         the migration engine beside a plain TCP copy and the cipher alone, without KVM
   bench storage        moving disks and requests on Ceph beside QEMU, and a failover on Ceph
   bench backup         backups and restores beside restic and QEMU, and the cost of changed-block tracking

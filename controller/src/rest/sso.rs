@@ -1,4 +1,4 @@
-//! Single sign-on of browsers (docs/guides/security.md); the protocol is in `drover_oidc`.
+//! Single sign-on of browsers (docs/guides/single-sign-on.md); the protocol is in `drover_oidc`.
 //!
 //! ```text
 //!   /sso/start ── cookie with the attempt ──> identity provider ── code ──> /sso/callback ── session's cookie ──> /

@@ -279,7 +279,7 @@ async fn rename_vm(call: Call, At(name): At<String>, Input(new): Input<NewVmName
     answer(call.api.rename_vm(call.with(request))).await
 }
 
-/// Clone a running VM
+/// Clone a VM
 ///
 /// The request returns immediately; `GET /operations/{id}` shows the progress.
 #[utoipa::path(post, path = "/vms/{vm}/clone", request_body = NewClone, responses((status = 200, body = OperationView)))]

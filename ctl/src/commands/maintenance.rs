@@ -53,7 +53,7 @@ The first failure stops the run; the same command continues it.
 
 Example:
   ctl maintenance run --exec 'ssh root@$DROVER_ADDRESS \\
-    \"apt-get -y upgrade && systemd-run --on-active=2 systemctl reboot\"'";
+    \"apt-get update && apt-get -y upgrade && systemd-run --on-active=2 systemctl reboot\"'";
 
 /// `ctl maintenance …`
 #[derive(Debug, Subcommand)]

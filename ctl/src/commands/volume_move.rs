@@ -17,7 +17,7 @@ use crate::wait::{Deadline, TimeoutArg, Wait};
 pub struct MoveArgs {
     /// Name of the volume
     pub volume: String,
-    /// Target pool; the host of a running VM, or else any host, must have both pools (see `ctl pool list`)
+    /// Target pool (see `ctl pool list`); the host of a running VM must have both pools
     #[arg(long, required_unless_present = "cancel")]
     pub pool: Option<String>,
     /// Cancel the move that is in progress

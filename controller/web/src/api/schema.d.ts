@@ -1924,7 +1924,7 @@ export interface paths {
         get?: never;
         put?: never;
         /**
-         * Clone a running VM
+         * Clone a VM
          * @description The request returns immediately; `GET /operations/{id}` shows the progress.
          */
         post: operations["clone_vm"];

@@ -179,7 +179,7 @@ pub enum VmCommand {
     /// Take, list, restore and delete snapshots of memory and disks
     #[command(subcommand)]
     Snapshot(snapshot::SnapshotCommand),
-    /// Clone a running VM; the clone gets its own volumes, NICs and addresses
+    /// Clone a VM; the clone gets its own volumes, NICs and addresses
     Clone(clone::CloneArgs),
     /// Rename a stopped VM; it keeps its UUID, snapshots, disks and addresses
     Rename {
