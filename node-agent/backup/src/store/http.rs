@@ -132,7 +132,7 @@ impl Server {
     pub(super) fn send(&self, call: &Call, url: impl Fn() -> Url) -> Result<Response<Bytes>, ApiError> {
         let mut first_failure = None;
         let mut pause = PAUSE_MIN;
-        let mut last_answer = None;
+        let mut previous_refusal = None;
         loop {
             let outcome = self.attempt(call, &url());
             if call.reports_io_errors
@@ -162,11 +162,14 @@ impl Server {
             };
             if first_failure.get_or_insert_with(Instant::now).elapsed() >= patience {
                 // A server that refuses an upload closes the connection, and that can destroy its answer.
-                break outcome.or_else(|error| last_answer.ok_or(error));
+                break match (outcome, previous_refusal) {
+                    (Err(HttpError::Http(_)), Some(refusal)) => Ok(refusal),
+                    (outcome, _) => outcome,
+                };
             }
-            if !call.body.is_empty() {
-                last_answer = outcome.ok().or(last_answer);
-            }
+            previous_refusal = outcome.ok().filter(|answer| {
+                !call.body.is_empty() && answer.status() == StatusCode::INTERNAL_SERVER_ERROR
+            });
             // Add jitter, so that throttled hosts do not all retry at once.
             let percent = 50 + RandomState::new().hash_one(()) % 51;
             let jittered = pause * percent as u32 / 100;

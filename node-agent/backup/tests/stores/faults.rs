@@ -155,24 +155,27 @@ fn a_bad_sector_costs_one_block_and_no_wait() {
 }
 
 #[test]
-fn a_full_server_is_recognised_although_its_later_answers_are_lost() {
+fn one_lost_answer_does_not_hide_a_full_server_but_many_are_an_outage() {
     if !require(&[Capability::Rclone]) {
         return;
     }
-    let (mut site, uploads) = (Site::new(), AtomicUsize::new(0));
-    site.vm.timing.retry = Duration::from_millis(200);
-    site.intercept(move |head| {
-        let is_upload = head.starts_with("POST") && head.contains("/locks/");
-        is_upload.then(|| match uploads.fetch_add(1, Ordering::Relaxed) {
-            0 => response(500, 0, 0),
-            _ => String::new(),
-        })
-    });
-    assert_fails(
-        site.vm.write_backup(&site.disk, "", 1),
-        Code::StoreFull,
-        "probably full",
-    );
+    let mut site = Site::new();
+    // The shorter time allows one retry.
+    for (retry_ms, code, text) in [
+        (50, Code::StoreFull, "probably full"),
+        (10_000, Code::StoreUnreachable, "the network"),
+    ] {
+        let uploads = AtomicUsize::new(0);
+        site.vm.timing.retry = Duration::from_millis(retry_ms);
+        site.intercept(move |head| {
+            let is_upload = head.starts_with("POST") && head.contains("/locks/");
+            is_upload.then(|| match uploads.fetch_add(1, Ordering::Relaxed) {
+                0 => response(500, 0, 0),
+                _ => String::new(),
+            })
+        });
+        assert_fails(site.vm.write_backup(&site.disk, "", 1), code, text);
+    }
 }
 
 #[test]
