@@ -2,8 +2,9 @@
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex, OnceLock, PoisonError, mpsc};
+use std::sync::{Arc, Condvar, Mutex, OnceLock, PoisonError, mpsc};
 use std::thread;
+use std::time::Duration;
 
 use drover_proto::v1::SnapshotProgress;
 use drover_proto::{ApiError, Code};
@@ -16,7 +17,17 @@ const COMPUTING_THREADS_MAX: usize = 8;
 type Job = Box<dyn FnOnce() + Send>;
 
 /// A FIFO thread pool. The threads exit after the pool is dropped and its jobs are done.
-pub(crate) struct Pool(mpsc::Sender<Job>);
+pub(crate) struct Pool {
+    queue: mpsc::Sender<Job>,
+    pending: Arc<Pending>,
+}
+
+/// The number of jobs that are queued or running.
+#[derive(Default)]
+struct Pending {
+    count: Mutex<usize>,
+    decreased: Condvar,
+}
 
 /// The future result of a job.
 pub(crate) struct Task<T>(Arc<OnceLock<Result<T, ApiError>>>);
@@ -34,7 +45,10 @@ impl Pool {
                 }
             });
         }
-        Self(sender)
+        Self {
+            queue: sender,
+            pending: Arc::default(),
+        }
     }
 
     /// A pool for hashing, compression and encryption.
@@ -50,7 +64,9 @@ impl Pool {
     ) -> Task<T> {
         let result = Arc::new(OnceLock::new());
         let task = Task(result.clone());
-        let queued = self.0.send(Box::new(move || {
+        let pending = self.pending.clone();
+        *pending.count.lock().unwrap_or_else(PoisonError::into_inner) += 1;
+        let queued = self.queue.send(Box::new(move || {
             // Skip the job if its `Task` was dropped, as happens after a failure.
             if Arc::strong_count(&result) > 1 {
                 let panicked = |_| {
@@ -61,9 +77,18 @@ impl Pool {
                 };
                 result.get_or_init(|| catch_unwind(AssertUnwindSafe(job)).unwrap_or_else(panicked));
             }
+            *pending.count.lock().unwrap_or_else(PoisonError::into_inner) -= 1;
+            pending.decreased.notify_all();
         }));
         queued.expect("the threads live as long as the pool");
         task
+    }
+
+    /// Waits until all jobs have ended, but at most for `timeout`.
+    pub fn await_idle(&self, timeout: Duration) {
+        let Pending { count, decreased } = &*self.pending;
+        let count = count.lock().unwrap_or_else(PoisonError::into_inner);
+        drop(decreased.wait_timeout_while(count, timeout, |count| *count > 0));
     }
 }
 

@@ -7,6 +7,7 @@
 use std::collections::{BTreeSet, HashSet, VecDeque};
 use std::mem;
 use std::sync::Arc;
+use std::time::Duration;
 
 use drover_proto::v1::VmBackup;
 use drover_proto::{ApiError, Code};
@@ -25,6 +26,8 @@ use crate::tasks::{Pool, Task};
 
 /// Maximum number of concurrent pack uploads. Each uses 16 MiB of memory.
 const UPLOADS_MAX: usize = 4;
+/// How long a failed upload waits for the others. Limited so that a hung or throttled store cannot withhold the error.
+const OTHER_UPLOADS_TIMEOUT: Duration = Duration::from_secs(60);
 /// Number of blobs per index file, chosen to keep the file below restic's 8 MiB limit.
 const INDEX_BLOBS: usize = 40_000;
 /// Number of blob IDs cached for deduplication, in 8 MiB. A block that repeats after eviction is stored again.
@@ -116,7 +119,15 @@ impl Writer {
         Ok(())
     }
 
+    /// Waits until at most `left` uploads remain. After a failure it waits for those too, so that they end under the lock.
+    ///
+    /// Dropping the writer does not wait, because a cancelled worker has only seconds to remove its lock.
     fn await_uploads(&mut self, left: usize) -> Result<(), ApiError> {
+        self.collect_uploads(left)
+            .inspect_err(|_| self.pool.await_idle(OTHER_UPLOADS_TIMEOUT))
+    }
+
+    fn collect_uploads(&mut self, left: usize) -> Result<(), ApiError> {
         while self.uploads.len() > left
             && let Some((kind, upload)) = self.uploads.pop_front()
         {
@@ -192,5 +203,63 @@ impl Writer {
             Code::BackupInterrupted,
             format!("{cause}; try again"),
         ))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::path::Path;
+    use std::sync::mpsc;
+
+    use super::*;
+    use crate::testing::TestVm;
+
+    fn writer_in(folder: &Path) -> Writer {
+        let vm = TestVm::in_folder(folder).unwrap();
+        let store = crate::store::open(&vm.store).unwrap();
+        let repository = Repository::create(&store, &vm.repository, 1).unwrap();
+        let lock = Lock::acquire(&repository, vm.timing.lock).unwrap().unwrap();
+        Writer::new(repository, lock, Vec::new())
+    }
+
+    fn start_failing_upload(writer: &mut Writer, code: Code, work: impl FnOnce() + Send + 'static) {
+        let upload = writer.pool.spawn(move || {
+            work();
+            Err(ApiError::new(code, "the upload has failed"))
+        });
+        writer.uploads.push_back((BlobKind::Data, upload));
+    }
+
+    #[test]
+    fn a_failed_upload_is_reported_after_the_others_have_ended() {
+        let folder = tempfile::tempdir().unwrap();
+        let mut writer = writer_in(folder.path());
+        let (end, ended) = mpsc::channel();
+        start_failing_upload(&mut writer, Code::StoreFull, || {});
+        start_failing_upload(&mut writer, Code::StoreUnreachable, move || {
+            // A slow store. A correct writer passes with any delay below its timeout.
+            std::thread::sleep(Duration::from_millis(100));
+            end.send(()).unwrap();
+        });
+        assert_eq!(writer.await_uploads(0).unwrap_err().code, Code::StoreFull);
+        assert_eq!(ended.try_recv(), Ok(()));
+    }
+
+    #[test]
+    fn a_hung_upload_blocks_neither_the_timeout_nor_the_removal_of_the_lock() {
+        let folder = tempfile::tempdir().unwrap();
+        let mut writer = writer_in(folder.path());
+        let repository = writer.repository.clone();
+        let (start, started) = mpsc::channel();
+        let (release, released) = mpsc::channel::<()>();
+        start_failing_upload(&mut writer, Code::StoreUnreachable, move || {
+            start.send(()).unwrap();
+            released.recv().unwrap();
+        });
+        started.recv().unwrap();
+        writer.pool.await_idle(Duration::from_millis(1));
+        drop(writer);
+        assert!(repository.list(FileKind::Lock).unwrap().is_empty());
+        release.send(()).unwrap();
     }
 }

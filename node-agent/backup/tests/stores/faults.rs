@@ -54,10 +54,9 @@ fn assert_pruned_when_full(serve: fn(&Path, &[&str]) -> (Server, StoreAccess)) {
     let mut vm = TestVm::new(access).unwrap();
     let [_, _, kept] = [0, 1, 2].map(|day| back_up(&vm, day).unwrap());
     vm.timing.retry = Duration::from_millis(200);
-    // The first backup fails in the middle of a large pack, and the second at its lock. The data must fit into one pack,
-    // because the upload of another would outlive the failed backup and keep filling the disk.
+    // The first backup fails in the middle of a large pack, and the second at its lock.
     assert_fails(
-        vm.write_backup(&sample(1, 15 << 20), "", 1),
+        vm.write_backup(&sample(1, 32 << 20), "", 1),
         Code::StoreFull,
         "probably full",
     );
