@@ -478,7 +478,7 @@ impl<'env, S: Stream + 'env, D: Dial<S>> Driver<'_, 'env, S, D> {
                 .spawn_worker(self.scope, PageSender::for_page_stream(stream, stats, page_lists))?;
         }
         self.streams = count;
-        self.tuner = StreamTuner::new(self.tuner.active(), count);
+        self.tuner.set_open(count);
         self.pool.use_streams(self.tuner.active(), false);
         Ok(())
     }

@@ -79,6 +79,11 @@ impl StreamTuner {
         }
     }
 
+    /// Sets the number of streams that the target has agreed to. Must be called before the first measurement.
+    pub fn set_open(&mut self, open: u32) {
+        (self.active, self.open) = (self.active.min(open), open);
+    }
+
     /// Number of streams that take jobs.
     pub fn active(&self) -> u32 {
         self.active
@@ -168,6 +173,9 @@ mod tests {
         assert_eq!(send(&mut StreamTuner::new(3, 3), 50_000, 5000), [3]);
         assert_eq!(send(&mut StreamTuner::new(8, 2), 50_000, 5000), [2]);
         assert_eq!(send(&mut StreamTuner::new(8, 16), 50_000, 5000), [8, 12, 16]);
+        let mut tuner = StreamTuner::new(8, 16);
+        tuner.set_open(2);
+        assert_eq!(send(&mut tuner, 50_000, 5000), [2]);
     }
 
     #[test]

@@ -186,10 +186,15 @@ impl TargetProtocol {
             Event::Reconnected => self.on_reconnected(now),
             Event::ConnectionFailed(fault) if fault.code == Code::LinkLost => return self.fail(fault),
             Event::ConnectionFailed(fault) | Event::VmFailed(fault) => Err(fault),
-            Event::Cancelled => Err(ApiError::new(
-                Code::Cancelled,
-                "the target's VMM was asked to exit",
-            )),
+            Event::Cancelled => {
+                // The VM will not run here any more, so its missing pages are no loss. A cancel from the source is
+                // different: it may follow the commit.
+                self.marked_ready = false;
+                Err(ApiError::new(
+                    Code::Cancelled,
+                    "the target's VMM was asked to exit",
+                ))
+            }
         };
         step.unwrap_or_else(|fault| {
             let mut actions = vec![Action::Send(Message::Refusal(Refusal::from(&fault)))];

@@ -163,6 +163,14 @@ fn reconnect_requires_a_ready_target_and_source_support() {
 }
 
 #[test]
+fn a_cancel_after_ready_is_a_loss_only_if_it_comes_from_the_source() {
+    let actions = running(feature::ALL).handle(START, Event::Cancelled);
+    assert_eq!(failure(&actions), Some(Code::Cancelled));
+    let cancel = Message::Cancel(codec::Cancel::default());
+    assert_eq!(tell(&mut running(feature::ALL), cancel), Some(Code::PostCopyLost));
+}
+
+#[test]
 fn the_reconnect_wait_is_reported_and_times_out() {
     let mut target = running(feature::ALL);
     assert_eq!(cut(&mut target, START), None);

@@ -211,9 +211,9 @@ fn a_host_with_a_wrong_token_cannot_continue_a_post_copy() {
 fn source_exit_or_cancel_ends_the_reconnect_wait() {
     let cluster = Cluster::new();
     let endings: [fn(&Control); 2] = [Control::source_ended, Control::cancel];
-    for end in endings {
+    for (end, code) in endings.into_iter().zip([Code::PostCopyLost, Code::Cancelled]) {
         let ends = migrate(&cluster, end, |_| None);
-        assert_eq!(ends.target.unwrap_err().code, Code::PostCopyLost);
+        assert_eq!(ends.target.unwrap_err().code, code);
         assert!(
             matches!(ends.source, Outcome::FailedPaused(_)),
             "{:?}",
