@@ -1,9 +1,10 @@
 //! Logs the reason when a page of guest memory cannot be allocated: a write to it through its mapping then causes no
 //! error but a signal, SIGBUS, which kills the process.
 //!
-//! Data that a target receives cannot cause it: it goes through the file ([`crate::memory`]), and KVM handles the
-//! accesses of vCPUs. What remains are the VMM's own few accesses on behalf of a running guest. The VMM cannot
-//! continue after it, but the log contains the reason, and the agent reads it.
+//! Data that a target receives cannot cause it: its pages are allocated first, or written through the file
+//! ([`crate::memory::Memory::write_pages`]). KVM handles the accesses of vCPUs. What remains are the VMM's own few accesses
+//! on behalf of a running guest, and hardware memory errors. The VMM cannot continue after the signal, but the log
+//! contains the reason, and the agent reads it.
 
 #![allow(
     unsafe_code,

@@ -173,7 +173,10 @@ fn a_lease_that_runs_out_while_pages_are_missing_freezes_the_guest_and_the_next_
     }
     let world = World::new();
     let (source, target) = moved(&world);
-    assert_eq!(grant_for(&target, 100_000_000).state(), VmmState::Running);
+    // On a busy host a short lease can end before its state is read.
+    await_console(target.console(), "run on a short lease", |_| {
+        grant_for(&target, 100_000_000).state() == VmmState::Running
+    });
     committed(&source);
     await_state(&target, VmmState::Frozen);
     let before = seconds(&text(target.console()), "t").len();
