@@ -4,6 +4,7 @@ pub mod api;
 mod backup_schedule;
 pub mod backup_workers;
 pub mod bmc;
+mod ceph;
 mod certificate;
 pub mod config;
 mod connection_limits;

@@ -13,7 +13,7 @@ use drover_proto::request_id::named;
 use drover_proto::v1::witness_server::WitnessServer;
 use drover_storage::{LogStore, StorageError};
 use drover_witness::WitnessService;
-use futures_util::future::{BoxFuture, FutureExt, join};
+use futures_util::future::{BoxFuture, FutureExt, join, join3};
 use parking_lot::Mutex;
 use tokio::task::JoinSet;
 use tonic::service::Routes;
@@ -130,7 +130,8 @@ impl Services {
         ));
         tasks.spawn(certificate::run(consensus.clone(), credentials));
         let backups = run_backups(consensus.clone(), api.clone());
-        let chores = join(api.clone().remove_unused_downloads(), backups);
+        let ceph = api.clone().run_ceph_task();
+        let chores = join3(api.clone().remove_unused_downloads(), backups, ceph);
         tasks.spawn_on(chores.map(drop), &Threads::Planning.handle());
         tasks.spawn_on(
             api.clone().remove_images_of_operations(),

@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use clap::{CommandFactory, Parser, Subcommand, ValueEnum};
 
 use crate::commands::{
-    Global, Session, audit, backup, ca, cluster, controller, events, firewall, host, image, local,
+    Global, Session, audit, backup, ca, ceph, cluster, controller, events, firewall, host, image, local,
     maintenance, migrate, network, operation, placement, pool, quota, token, top, user, vm, volume,
 };
 use crate::failure::{AFTER_HELP, CliError, Result};
@@ -24,6 +24,7 @@ pub const COMMAND_GROUPS: &[Group] = &[
             "migration",
             "volume",
             "pool",
+            "ceph",
             "network",
             "firewall",
             "image",
@@ -128,6 +129,9 @@ pub enum Command {
     /// List the storage for volumes, or prepare a folder of this host
     #[command(subcommand)]
     Pool(pool::PoolCommand),
+    /// Set up replicated storage on the hosts, show its health, remove disks
+    #[command(subcommand)]
+    Ceph(ceph::CephCommand),
     /// Create, change and delete networks for VMs, and forward ports
     #[command(subcommand)]
     Network(network::NetworkCommand),
@@ -232,6 +236,7 @@ pub async fn run(Cli { global, command }: Cli) -> Result<()> {
         Command::Ps => vm::list(&open().await?).await,
         Command::Volume(command) => volume::run(&open().await?, command).await,
         Command::Pool(command) => pool::run(global, &command).await,
+        Command::Ceph(command) => ceph::run(global, command).await,
         Command::Network(command) => network::run(&open().await?, command).await,
         Command::Firewall(command) => firewall::run(&open().await?, command).await,
         Command::Backup(args) => {
@@ -371,6 +376,11 @@ mod tests {
             "ctl migrate vm1 host2 --plaintext yes please",
             "ctl dev up --image probe",
             "ctl dev up --image ../x=/tmp/x",
+            "ctl ceph remove-disk osd.3",
+            "ctl ceph remove-disk host1:",
+            "ctl ceph remove-disk host1:3 --abandon-data",
+            "ctl ceph remove-disk host1:3 --cancel --lost",
+            "ctl ceph remove-disk host1:3 --cancel --abandon-data",
             "ctl image import",
             "ctl image import a --sha256 12",
             "ctl completion powershell",

@@ -53,7 +53,7 @@ use crate::output::Output;
 
 /// A controller that does not answer a call by then counts as not answering; long polls get this on top.
 pub const CALL_TIMEOUT: Duration = Duration::from_secs(5);
-/// Time limit of a check of a host, which waits for its agent and then for the probes of other hosts.
+/// Time limit of a call that waits for an agent and then for others: a check of a host, or a question to Ceph.
 pub const CHECK_TIMEOUT: Duration = Duration::from_secs(25);
 /// How long a cluster that answers may be without a leader: several elections.
 const NO_LEADER_TIMEOUT: Duration = Duration::from_secs(20);

@@ -175,6 +175,7 @@ pub fn exit_for(code: Code) -> Exit {
         | Code::ImageNotFound
         | Code::VolumeNotFound
         | Code::PoolNotFound
+        | Code::CephDiskNotFound
         | Code::NetworkNotFound
         | Code::FirewallPolicyNotFound
         | Code::SnapshotNotFound
@@ -205,6 +206,8 @@ pub fn exit_for(code: Code) -> Exit {
         | Code::FirewallUnsupported
         | Code::PoolExists
         | Code::PoolInUse
+        | Code::CephUnsafe
+        | Code::CephConflict
         | Code::AddressInUse
         | Code::ImageInvalid
         | Code::NoHostFits

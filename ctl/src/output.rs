@@ -71,8 +71,7 @@ impl Output {
         if self.quiet {
             return items.iter().try_for_each(|item| print(&readable(item.id())));
         }
-        let row = |item: &T| item.row().into_iter().map(one_word).collect();
-        print(&table(Some(T::HEAD), items.iter().map(row)))
+        print(&list_text(items))
     }
 
     /// Prints a list of the views of `items`.
@@ -134,6 +133,12 @@ impl Output {
             eprint!("{}{line_end}", readable(text).replace('\n', line_end));
         }
     }
+}
+
+/// A list as a table with headings.
+pub fn list_text<T: Tabular>(items: &[T]) -> String {
+    let row = |item: &T| item.row().into_iter().map(one_word).collect();
+    table(Some(T::HEAD), items.iter().map(row))
 }
 
 /// A quantity in a list's cell without the blank before its unit, so that awk(1) finds as many columns as there are headings.

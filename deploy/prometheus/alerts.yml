@@ -138,6 +138,65 @@ groups:
         annotations:
           summary: "{{ $value }} hosts cannot use pool {{ $labels.pool }}; ctl host show says why."
           runbook: docs/runbooks/alerts.md#droverpoolunusable
+      - alert: DroverCephNoAnswer
+        expr: max without (instance) (drover_ceph_health) == 3
+        for: 2m
+        labels: { severity: critical }
+        annotations:
+          summary: "Ceph {{ $labels.fsid }} does not answer, so guests' disks may be waiting."
+          runbook: docs/runbooks/alerts.md#drovercephnoanswer
+      - alert: DroverCephError
+        expr: max without (instance) (drover_ceph_health) == 2
+        for: 1m
+        labels: { severity: critical }
+        annotations:
+          summary: "Ceph {{ $labels.fsid }} has an error; ctl ceph status names the fix."
+          runbook: docs/runbooks/alerts.md#drovercepherror
+      - alert: DroverCephDiskDown
+        expr: |
+          max without (instance) (drover_ceph_disk_up) == 0
+            unless on (cluster, host) drover_ceph_permit_age_seconds
+        for: 5m
+        labels: { severity: warning }
+        annotations:
+          summary: "osd.{{ $labels.osd }} on {{ $labels.host }} is down (device {{ or $labels.device `unknown` }}, serial number {{ or $labels.serial `unknown` }})."
+          runbook: docs/runbooks/alerts.md#drovercephdiskdown
+      - alert: DroverCephMonitorDown
+        expr: |
+          max without (instance) (drover_ceph_monitor_up) == 0
+            unless on (cluster, host) drover_ceph_permit_age_seconds
+        for: 5m
+        labels: { severity: warning }
+        annotations:
+          summary: "mon.{{ $labels.monitor }} on {{ $labels.host }} is out of Ceph's quorum."
+          runbook: docs/runbooks/alerts.md#drovercephmonitordown
+      - alert: DroverCephDegraded
+        expr: max without (instance) (drover_ceph_problem{code=~"copies_missing|few_monitors|no_manager"}) > 0
+        for: 30m
+        labels: { severity: warning }
+        annotations:
+          summary: "Ceph is degraded ({{ $labels.code }}); ctl ceph status names the fix."
+          runbook: docs/runbooks/alerts.md#drovercephdegraded
+      - alert: DroverCephNearFull
+        expr: max without (instance) (drover_ceph_problem{code=~"near_full|no_room_to_rebuild"}) > 0
+        for: 10m
+        labels: { severity: warning }
+        annotations:
+          summary: "Ceph is short of space ({{ $labels.code }}); ctl ceph status says where."
+          runbook: docs/runbooks/alerts.md#drovercephnearfull
+      - alert: DroverCephDrainUnsafe
+        expr: max without (instance) (drover_ceph_problem{code="drain_unsafe"}) > 0
+        for: 1m
+        labels: { severity: warning }
+        annotations:
+          summary: "A drained host is no longer safe to reboot; ctl ceph status names it."
+          runbook: docs/runbooks/alerts.md#drovercephdrainunsafe
+      - alert: DroverCephPermitHeld
+        expr: max without (instance) (drover_ceph_permit_age_seconds) > 3600
+        labels: { severity: warning }
+        annotations:
+          summary: "{{ $labels.host }} has held Ceph's maintenance permit for over an hour, so other storage hosts' drains wait."
+          runbook: docs/runbooks/alerts.md#drovercephpermitheld
       - alert: DroverCertificateEnds
         expr: min without (instance) (drover_certificate_valid_until_seconds) - time() < 60 * 86400
         labels: { severity: warning }

@@ -16,6 +16,9 @@ tests:
       - { series: 'drover_pool_free_bytes{cluster="prod",instance="c1",pool="default"}', values: "20x90" }
       - { series: 'drover_pool_size_bytes{cluster="prod",instance="c1",pool="default"}', values: "100x90" }
       - { series: 'drover_pool_unusable_hosts{cluster="prod",instance="c1",pool="default"}', values: "0x90" }
+      - { series: 'drover_ceph_health{cluster="prod",instance="c1",fsid="f1"}', values: "0x90" }
+      - { series: 'drover_ceph_disk_up{cluster="prod",instance="c1",fsid="f1",host="node1",osd="0"}', values: "1x90" }
+      - { series: 'drover_ceph_monitor_up{cluster="prod",instance="c1",fsid="f1",host="node1",monitor="node1"}', values: "1x90" }
       - { series: 'drover_certificate_valid_until_seconds{cluster="prod",instance="c1",role="host",name="host1"}', values: "6000000x90" }
       - { series: 'drover_migrations_finished_total{job="drover",cluster="prod",instance="c1",result="aborted",code="cancelled"}', values: "1+1x90" }
       - { series: 'drover_migrations_finished_total{job="drover",cluster="prod",instance="c1",result="done",code=""}', values: "1+1x90" }
@@ -458,3 +461,123 @@ tests:
             exp_annotations:
               summary: "The last three backups of the cluster's state to store far are missing."
               runbook: docs/runbooks/alerts.md#droverclusterbackupold
+
+  - name: Ceph has a warning, then an error, and then does not answer
+    interval: 1m
+    input_series:
+      - { series: 'drover_ceph_health{cluster="prod",instance="c1",fsid="f1"}', values: "1x4 2x4 3x4 0x4" }
+    alert_rule_test:
+      - { alertname: DroverCephError, eval_time: 5m }
+      - alertname: DroverCephError
+        eval_time: 6m
+        exp_alerts:
+          - exp_labels: { severity: critical, cluster: prod, fsid: f1 }
+            exp_annotations:
+              summary: "Ceph f1 has an error; ctl ceph status names the fix."
+              runbook: docs/runbooks/alerts.md#drovercepherror
+      - { alertname: DroverCephError, eval_time: 12m }
+      - { alertname: DroverCephNoAnswer, eval_time: 11m }
+      - alertname: DroverCephNoAnswer
+        eval_time: 12m
+        exp_alerts:
+          - exp_labels: { severity: critical, cluster: prod, fsid: f1 }
+            exp_annotations:
+              summary: "Ceph f1 does not answer, so guests' disks may be waiting."
+              runbook: docs/runbooks/alerts.md#drovercephnoanswer
+      - { alertname: DroverCephNoAnswer, eval_time: 15m }
+
+  - name: Ceph's daemons are down across a change of leader; only their own host's permit silences them
+    interval: 1m
+    input_series:
+      - { series: 'drover_ceph_disk_up{cluster="prod",instance="c2",fsid="f1",host="node2",osd="1",device="/dev/sdb",serial="S123"}', values: "0x2 stale" }
+      - { series: 'drover_ceph_disk_up{cluster="prod",instance="c1",fsid="f1",host="node2",osd="1",device="/dev/sdb",serial="S123"}', values: "_ _ _ 0x20" }
+      - { series: 'drover_ceph_disk_up{cluster="prod",instance="c1",fsid="f1",host="node1",osd="0"}', values: "0x20" }
+      - { series: 'drover_ceph_monitor_up{cluster="prod",instance="c1",fsid="f1",host="node1",monitor="node1"}', values: "0x20" }
+      - { series: 'drover_ceph_monitor_up{cluster="prod",instance="c1",fsid="f1",host="node2",monitor="node2"}', values: "0x20" }
+      - { series: 'drover_ceph_permit_age_seconds{cluster="prod",instance="c1",host="node1"}', values: "0+60x9 stale" }
+      - { series: 'drover_ceph_permit_age_seconds{cluster="lab",instance="l1",host="node2"}', values: "0+60x20" }
+    alert_rule_test:
+      - { alertname: DroverCephDiskDown, eval_time: 4m }
+      - alertname: DroverCephDiskDown
+        eval_time: 5m
+        exp_alerts:
+          - exp_labels: { severity: warning, cluster: prod, fsid: f1, host: node2, osd: "1", device: /dev/sdb, serial: S123 }
+            exp_annotations:
+              summary: "osd.1 on node2 is down (device /dev/sdb, serial number S123)."
+              runbook: docs/runbooks/alerts.md#drovercephdiskdown
+      - alertname: DroverCephDiskDown
+        eval_time: 15m
+        exp_alerts:
+          - exp_labels: { severity: warning, cluster: prod, fsid: f1, host: node1, osd: "0" }
+            exp_annotations:
+              summary: "osd.0 on node1 is down (device unknown, serial number unknown)."
+              runbook: docs/runbooks/alerts.md#drovercephdiskdown
+          - exp_labels: { severity: warning, cluster: prod, fsid: f1, host: node2, osd: "1", device: /dev/sdb, serial: S123 }
+            exp_annotations:
+              summary: "osd.1 on node2 is down (device /dev/sdb, serial number S123)."
+              runbook: docs/runbooks/alerts.md#drovercephdiskdown
+      - { alertname: DroverCephMonitorDown, eval_time: 4m }
+      - alertname: DroverCephMonitorDown
+        eval_time: 5m
+        exp_alerts:
+          - exp_labels: { severity: warning, cluster: prod, fsid: f1, host: node2, monitor: node2 }
+            exp_annotations:
+              summary: "mon.node2 on node2 is out of Ceph's quorum."
+              runbook: docs/runbooks/alerts.md#drovercephmonitordown
+
+  - name: Lasting problems of Ceph alert by their codes, and an old permit alerts
+    interval: 1m
+    input_series:
+      - { series: 'drover_ceph_problem{cluster="prod",instance="c1",fsid="f1",code="copies_missing"}', values: "1x40" }
+      - { series: 'drover_ceph_problem{cluster="prod",instance="c1",fsid="f1",code="few_monitors"}', values: "1x40" }
+      - { series: 'drover_ceph_problem{cluster="prod",instance="c1",fsid="f1",code="no_manager"}', values: "1x40" }
+      - { series: 'drover_ceph_problem{cluster="prod",instance="c1",fsid="f1",code="near_full"}', values: "1x40" }
+      - { series: 'drover_ceph_problem{cluster="prod",instance="c1",fsid="f1",code="no_room_to_rebuild"}', values: "1x40" }
+      - { series: 'drover_ceph_problem{cluster="prod",instance="c1",fsid="f1",code="drain_unsafe"}', values: "1x40" }
+      - { series: 'drover_ceph_problem{cluster="prod",instance="c1",fsid="f1",code="recovering"}', values: "1x40" }
+      - { series: 'drover_ceph_permit_age_seconds{cluster="prod",instance="c1",host="node1"}', values: "3000+60x40" }
+    alert_rule_test:
+      - { alertname: DroverCephDegraded, eval_time: 29m }
+      - alertname: DroverCephDegraded
+        eval_time: 30m
+        exp_alerts:
+          - exp_labels: { severity: warning, cluster: prod, fsid: f1, code: copies_missing }
+            exp_annotations:
+              summary: "Ceph is degraded (copies_missing); ctl ceph status names the fix."
+              runbook: docs/runbooks/alerts.md#drovercephdegraded
+          - exp_labels: { severity: warning, cluster: prod, fsid: f1, code: few_monitors }
+            exp_annotations:
+              summary: "Ceph is degraded (few_monitors); ctl ceph status names the fix."
+              runbook: docs/runbooks/alerts.md#drovercephdegraded
+          - exp_labels: { severity: warning, cluster: prod, fsid: f1, code: no_manager }
+            exp_annotations:
+              summary: "Ceph is degraded (no_manager); ctl ceph status names the fix."
+              runbook: docs/runbooks/alerts.md#drovercephdegraded
+      - { alertname: DroverCephNearFull, eval_time: 9m }
+      - alertname: DroverCephNearFull
+        eval_time: 10m
+        exp_alerts:
+          - exp_labels: { severity: warning, cluster: prod, fsid: f1, code: near_full }
+            exp_annotations:
+              summary: "Ceph is short of space (near_full); ctl ceph status says where."
+              runbook: docs/runbooks/alerts.md#drovercephnearfull
+          - exp_labels: { severity: warning, cluster: prod, fsid: f1, code: no_room_to_rebuild }
+            exp_annotations:
+              summary: "Ceph is short of space (no_room_to_rebuild); ctl ceph status says where."
+              runbook: docs/runbooks/alerts.md#drovercephnearfull
+      - { alertname: DroverCephDrainUnsafe, eval_time: 0m }
+      - alertname: DroverCephDrainUnsafe
+        eval_time: 1m
+        exp_alerts:
+          - exp_labels: { severity: warning, cluster: prod, fsid: f1, code: drain_unsafe }
+            exp_annotations:
+              summary: "A drained host is no longer safe to reboot; ctl ceph status names it."
+              runbook: docs/runbooks/alerts.md#drovercephdrainunsafe
+      - { alertname: DroverCephPermitHeld, eval_time: 10m }
+      - alertname: DroverCephPermitHeld
+        eval_time: 11m
+        exp_alerts:
+          - exp_labels: { severity: warning, cluster: prod, host: node1 }
+            exp_annotations:
+              summary: "node1 has held Ceph's maintenance permit for over an hour, so other storage hosts' drains wait."
+              runbook: docs/runbooks/alerts.md#drovercephpermitheld

@@ -31,7 +31,7 @@ use crate::host::owner::{self, Owner, OwnerError};
 use crate::host::store::{Store, StoreError};
 use crate::keeper::linux::LinuxKeepers;
 use crate::keeper::{Keepers, supervision};
-use crate::storage::pools;
+use crate::storage::{configure_ceph, pools};
 use crate::supervisor::Supervisor;
 use crate::vmm::id::VmmId;
 
@@ -277,7 +277,7 @@ impl Agent {
         // Load the stored state, or the first network update would remove gateways and bridges and undo NIC and policy changes.
         let before = runs::load_desired(&config.data_dir);
         machine.networks.restore(&before);
-        machine.storage.set_ceph_pools(&before.all_ceph_pools());
+        configure_ceph(&*machine.storage, &before, &config.data_dir);
         let stored_vms = before.vms.clone();
         let meter = machine.meter.clone();
         let context = Arc::new(Context::new(

@@ -5,6 +5,7 @@ use std::sync::atomic::AtomicU32;
 use std::sync::{Arc, Mutex, MutexGuard};
 
 use drover_pki::Credentials;
+use drover_proto::data_folder::DESIRED_FILE;
 use drover_proto::v1::{HostDesired, LoadReport, Reason, Settings};
 use tokio::sync::{Notify, Semaphore, watch};
 
@@ -14,7 +15,7 @@ use crate::cluster::grants::Grants;
 use crate::config::Config;
 use crate::host::background::{BackgroundFile, in_place};
 use crate::host::machine::Machine;
-use crate::host::store::{DESIRED_FILE, Epochs, Store, StoreError};
+use crate::host::store::{Epochs, Store, StoreError};
 use crate::keeper::handle::KeeperHandle;
 use crate::network::Networks;
 use crate::network::conntrack::handovers::Handovers;

@@ -19,6 +19,7 @@
 //! its request. While there are none, its [`keeper`] extends the leases that are still valid.
 
 pub mod agent;
+mod ceph;
 pub mod checks;
 pub mod cluster;
 mod compat;

@@ -90,6 +90,16 @@ codes! {
     PoolExists = "pool_exists", AlreadyExists;
     /// The pool contains volumes.
     PoolInUse = "pool_in_use", FailedPrecondition;
+    /// Ceph needs the host or the disk: without it, writes could stop or data could be lost.
+    CephUnsafe = "ceph_unsafe", FailedPrecondition;
+    /// Ceph does not answer, or is not ready yet. A later attempt may succeed.
+    CephUnavailable = "ceph_unavailable", FailedPrecondition;
+    /// Ceph does not allow the command for this key.
+    CephDenied = "ceph_denied", FailedPrecondition;
+    /// The request is about another Ceph, or the daemon's phase does not allow it.
+    CephConflict = "ceph_conflict", FailedPrecondition;
+    /// The host has no such disk in the Ceph that Drover has set up.
+    CephDiskNotFound = "ceph_disk_not_found", NotFound;
     /// No such network.
     NetworkNotFound = "network_not_found", NotFound;
     /// No such firewall policy.
@@ -112,9 +122,9 @@ codes! {
     MigrationNotFound = "migration_not_found", NotFound;
     /// No such operation.
     OperationNotFound = "operation_not_found", NotFound;
-    /// The operation has ended, or can no longer be cancelled.
+    /// The operation has ended.
     OperationEnded = "operation_ended", FailedPrecondition;
-    /// Another operation is working on the same object.
+    /// Another operation needs the same object or host, or the operation can no longer be cancelled.
     OperationConflict = "operation_conflict", FailedPrecondition;
     /// A VM with this name already exists.
     VmExists = "vm_exists", AlreadyExists;
@@ -265,6 +275,8 @@ codes! {
     NetworkUnavailable = "network_unavailable", Aborted;
     /// The host no longer reaches a pool.
     PoolLost = "pool_lost", Aborted;
+    /// Ceph does not answer. Starts and jobs wait, and continue by themselves.
+    PoolStalled = "pool_stalled", Aborted;
     /// The host has lost the uplink of a guest network.
     NetworkLost = "network_lost", Aborted;
     /// A TAP device of the VM is missing, cannot be opened, or is open in another process.

@@ -7,6 +7,8 @@ use std::io;
 use std::os::fd::AsRawFd;
 use std::path::{Path, PathBuf};
 
+/// The newest desired state, as an encoded `HostDesired`.
+pub const DESIRED_FILE: &str = "desired.pb";
 /// The folder with one subfolder per VM, each with one subfolder per VMM.
 pub const VMS: &str = "vms";
 /// A VMM's socket, in its folder.

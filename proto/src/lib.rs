@@ -4,6 +4,7 @@
 pub mod backup_file;
 pub mod backups;
 pub mod boot;
+pub mod ceph;
 pub mod codes;
 pub mod console;
 pub mod cpu;

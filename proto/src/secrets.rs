@@ -25,6 +25,9 @@ show_only! {
     Backup { cluster_id, made_ms, applied }
     BackupCredentials { region }
     BmcLogin { host }
+    CallCephRequest { action, pool, fsid, osds, name }
+    CephClient { fsid, monitors, pool }
+    CephIdentity { fsid, network }
     ChangeUserRequest { request_id, name, set_roles, roles, disabled }
     CreateJoinTokenRequest { request_id, valid_ms, uses }
     CreateToken { token, valid_ms }
@@ -92,7 +95,19 @@ mod tests {
             secret_hash: bytes(),
             ..Default::default()
         };
-        let messages: [&dyn fmt::Debug; 13] = [
+        let messages: [&dyn fmt::Debug; 16] = [
+            &v1::CallCephRequest {
+                maintenance_key: text(),
+                ..Default::default()
+            },
+            &v1::CephClient {
+                key: text(),
+                ..Default::default()
+            },
+            &v1::CephIdentity {
+                admin_key: text(),
+                ..Default::default()
+            },
             &v1::CreateUserRequest {
                 user: Some(user.clone()),
                 password: text(),

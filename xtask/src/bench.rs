@@ -9,12 +9,12 @@ mod qemu;
 use std::os::unix::process::CommandExt;
 use std::process::Command;
 
-use crate::Outcome;
 use crate::artifacts::{
     build_backup, build_bench, build_engine_bench, build_installed, build_probe, build_scale, target_dir,
 };
 use crate::setup::{Need, is_root, kvm_problem, prepare};
 use crate::tool::{ROOT, ask, command, typed};
+use crate::{Outcome, web};
 
 /// The benchmarks and their options, each with a value. Their values are judged by the programs that measure.
 const BENCHMARKS: [(&str, &[&str]); 14] = [
@@ -99,7 +99,9 @@ usage: cargo xtask bench migration|engine|storage|backup|failover|drain|api|scal
                    without KVM: a large store far away (listing), a restore whose store is away (outage), and eight backups
                    over 10 Mbit/s (slow-link)
   failover         freezes and restarts in outages (rows controllers, agent, first-link, second-link, leader, leader-2s), a
-                   keeper's memory (keeper-memory), and the time until a dead host's 20 VMs run elsewhere (dead-host, dead-host-2s)
+                   keeper's memory (keeper-memory), and the time until a dead host's 20 VMs run elsewhere (dead-host, dead-host-2s);
+                   with Ceph on the hosts and no guests: power cuts (ceph-power-cut), a maintenance run (ceph-maintenance), and
+                   ten minutes of overload (ceph-overload); these need no KVM with --binaries target/chaos-bin
   drain            a host with 10 writing guests that is emptied, beside their migrations one by one
   api              reads of the REST interface with 1,000 VMs, alone and beside 200 event streams
   scale            three controllers with simulated hosts of 20 VMs each, and their witnesses (rows idle, change, reads, steady,
@@ -140,7 +142,7 @@ usage: cargo xtask bench migration|engine|storage|backup|failover|drain|api|scal
   --vms N          backup: VMs in the listed store, 500 by default
   --hosts N        scale: simulated hosts, 1000 by default
   --policies N     scale: networks whose VMs get a firewall policy, all by default
-  --seconds N      scale: length of the steady load, 600 by default; failover: length of every outage; disk: of a run, 2;
+  --seconds N      scale: length of the steady load, 600 by default; failover: of every outage or overload; disk: of a run, 2;
                    backup: of the outage, 300
   --runs N         the others: runs of each side a row, or hosts that die, 5 by default; firewall, firmware, storage: 3;
                    backup, limits: 1; engine: 9";
@@ -183,12 +185,15 @@ pub fn run(words: &[&str]) -> Outcome<()> {
     let of_cluster = ["migration", "storage", "failover", "drain", "api"].contains(&words[0]);
     let mut bench = Command::new(program);
     bench.args(words);
-    if has_vm {
+    // The packages for the rows with Ceph contain the probe.
+    if has_vm || words[0] == "failover" {
         bench.arg("--probe").arg(build_probe(&target_dir()?)?);
     }
     if options.iter().all(|(name, _)| *name != "--binaries") {
         let binaries = match words[0] {
             "backup" => build_backup(has_vm)?,
+            // The packages need the web console.
+            "failover" => web::build().and_then(|()| build_installed(false))?,
             _ => build_installed(!of_cluster)?,
         };
         bench.arg("--binaries").arg(binaries);
@@ -219,8 +224,13 @@ fn build_grub_iso() -> Outcome<String> {
 fn needs_vm(benchmark: &str, options: &[(&str, &str)]) -> bool {
     let only = options.iter().filter(|(name, _)| *name == "--only");
     let parts: Vec<_> = only.flat_map(|(_, parts)| parts.split(',')).collect();
-    let needs_none = |part: &&str| ["listing", "outage", "slow-link"].contains(part);
-    benchmark != "backup" || parts.is_empty() || !parts.iter().all(needs_none)
+    let needs_none = |part: &&str| match benchmark {
+        "backup" => ["listing", "outage", "slow-link"].contains(part),
+        // The agents of a release do not start without KVM.
+        "failover" => part.starts_with("ceph-") && options.iter().any(|(name, _)| *name == "--binaries"),
+        _ => false,
+    };
+    parts.is_empty() || !parts.iter().all(needs_none)
 }
 
 /// Whether a recent QEMU must be found for a benchmark with these options.
@@ -267,6 +277,14 @@ mod tests {
         assert!(!needs_vm("backup", &[("--only", "outage,slow-link")]));
         assert!(needs_vm("backup", &[("--only", "listing,full")]));
         assert!(needs_vm("backup", &[]));
+    }
+
+    #[test]
+    fn the_ceph_rows_need_no_vm_with_given_programs() {
+        let given = ("--binaries", "bin");
+        assert!(!needs_vm("failover", &[("--only", "ceph-overload"), given]));
+        assert!(needs_vm("failover", &[("--only", "ceph-overload,agent"), given]));
+        assert!(needs_vm("failover", &[("--only", "ceph-overload")]));
     }
 
     #[test]

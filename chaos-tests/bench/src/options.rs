@@ -32,6 +32,11 @@ impl ClusterOptions {
         if let Some(why) = missing_requirement(&self.binaries, &self.probe, made_by) {
             bail!("no benchmark on this machine: {why}");
         }
+        self.check_figures()
+    }
+
+    /// Fails if the file of figures cannot be written.
+    pub fn check_figures(&self) -> Result<()> {
         self.write("")
     }
 

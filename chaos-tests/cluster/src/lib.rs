@@ -33,6 +33,7 @@ mod delay_line;
 mod dice;
 pub mod failed;
 mod huge_pages;
+pub mod lab;
 pub mod losses;
 pub mod machine;
 pub mod nbd;
@@ -41,8 +42,10 @@ pub mod points;
 pub mod privileges;
 pub mod process;
 pub mod run_config;
+pub mod served_disk;
 pub mod slowdown;
 pub mod soak;
+pub mod storage_site;
 pub mod vmm_groups;
 pub mod vmms;
 

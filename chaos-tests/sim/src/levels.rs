@@ -12,7 +12,7 @@ use drover_state::levels::FEATURE_LEVEL;
 use crate::cluster::{cluster, until};
 use crate::kernel::random;
 use crate::pools;
-use crate::shape::has_backups;
+use crate::shape::{has_backups, has_ceph};
 use crate::timeline::{note, violation};
 
 const OLDEST_WITH_FAULTS: u32 = 2;
@@ -28,10 +28,10 @@ pub struct Levels {
 }
 
 impl Levels {
-    /// Mostly the newest. Always with backups, local pools or two links, for which the rules expect what that level has brought.
+    /// Mostly the newest. Always with backups, Ceph, local pools or two links, for which the rules expect what that level has brought.
     pub fn choose() -> Self {
-        let first = if !has_backups() && !pools::has_local() && !cluster().has_two_links && random::chance(40)
-        {
+        let needs_newest = has_backups() || has_ceph() || pools::has_local() || cluster().has_two_links;
+        let first = if !needs_newest && random::chance(40) {
             random::one_of([1, OLDEST_WITH_FAULTS, 3])
         } else {
             FEATURE_LEVEL

@@ -2,7 +2,7 @@
 //!
 //! ```text
 //!   search ─► child, one for each seed ─► run ─┬─ cluster ─┬─ controller ── real services, disk, bmc, witness_process
-//!                                              │           └─ server ─ host ── real agent and keeper, vmm, storage, backups
+//!                                              │           └─ server ─ host ── real agent and keeper, vmm, storage, backups, ceph
 //!                                              ├─ users, faults
 //!                                              └─ checks ─► timeline
 //!                                        all on the kernel: processes, clocks, random numbers, network
@@ -11,6 +11,7 @@
 mod allocator;
 mod backups;
 mod bmc;
+mod ceph;
 mod checks;
 mod child;
 mod cluster;
@@ -63,6 +64,9 @@ struct Arguments {
     /// Skip the seeds without VM backups
     #[arg(long, conflicts_with = "seed")]
     backups: bool,
+    /// Run the seeds with Ceph on the hosts, which are a separate range; --first counts from its start
+    #[arg(long, conflicts_with_all = ["seed", "backups"])]
+    ceph: bool,
     /// Continue after a violation, and sum the violations up by rule
     #[arg(long)]
     keep_going: bool,
@@ -87,10 +91,10 @@ impl Arguments {
         } else {
             SEEDS_DEFAULT
         };
-        let last = self
-            .first
-            .saturating_add(self.seeds.map_or(default, NonZero::get) - 1);
-        self.seed.map_or(self.first..=last, |seed| seed..=seed)
+        let offset = if self.ceph { shape::CEPH_SEEDS } else { 0 };
+        let first = self.first.saturating_add(offset);
+        let last = first.saturating_add(self.seeds.map_or(default, NonZero::get) - 1);
+        self.seed.map_or(first..=last, |seed| seed..=seed)
     }
 
     fn jobs(&self) -> usize {

@@ -8,9 +8,12 @@ use std::sync::OnceLock;
 use drover_proto::pool_mark::local_pool_name;
 
 use crate::kernel::random;
+use crate::shape::has_ceph;
 
 /// The shared pool that a host can lose.
 pub const DEFAULT: &str = "default";
+/// The pool of a run with Ceph. A managed pool gets this name because [`DEFAULT`] exists.
+pub const CEPH: &str = "ceph";
 const SHARED: [&str; 2] = [DEFAULT, "fast"];
 /// The kind of a host's second local pool.
 pub const SECOND_KIND: &str = "nvme";
@@ -22,7 +25,10 @@ static POOLS: OnceLock<Vec<(String, Option<&'static str>)>> = OnceLock::new();
 pub fn choose(hosts: &[&'static str]) {
     let (has_shared, has_local) = random::one_of([(true, false), (true, false), (false, true), (true, true)]);
     let mut pools = Vec::new();
-    if has_shared {
+    if has_ceph() {
+        pools.push((CEPH.to_owned(), None));
+    }
+    if has_shared || has_ceph() {
         pools.extend(SHARED.map(|name| (name.to_owned(), None)));
     }
     for &host in hosts.iter().filter(|_| has_local) {

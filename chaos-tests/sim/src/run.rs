@@ -55,7 +55,11 @@ async fn direct() {
     if !until(START_TIMEOUT, || cluster().look(is_ready) == Some(true)).await {
         violation("operation-ends", "the cluster does not form".to_owned());
     }
-    users::populate().await;
+    if shape::has_ceph() {
+        users::ceph::set_up().await;
+    } else {
+        users::populate().await;
+    }
     if levels.with_faults < FEATURE_LEVEL {
         levels::raise(levels.with_faults).await;
         // Some runs end before the upgrade.
@@ -71,6 +75,10 @@ async fn direct() {
     }
     let mut faults = Faults::new();
     faults.strike_first().await;
+    if shape::has_ceph() {
+        // VMs that cannot migrate would have kept the opening from the gate.
+        users::populate().await;
+    }
     let end = kernel::now() + random::millis(STORM_MS.0, STORM_MS.1);
     // The administrator's procedures wait for all machines.
     tokio::join!(
@@ -84,7 +92,16 @@ async fn direct() {
     note!("all faults have healed");
     tokio::spawn(users::end_shutdowns());
     tokio::spawn(users::rescue_hosts());
+    if shape::has_ceph() {
+        users::ceph::end_maintenance().await;
+    }
     checks::settle(users::list_operations).await;
+    if shape::has_ceph() {
+        // A controller may have proposed a user's drain only after the repair.
+        users::ceph::end_maintenance().await;
+        checks::await_open_gate().await;
+        checks::await_rest(users::list_operations).await;
+    }
     users::retire_host().await;
     timeline::end(None);
 }

@@ -17,6 +17,8 @@ use crate::{checks, shape, users};
 /// In so many seeds the cluster must accept each kind of command and meet each kind of deadline at least once; otherwise
 /// the generator is useless.
 const SEEDS_FOR_ALL_COMMANDS: u64 = 1_000;
+/// The same for the commands and goals of runs with Ceph. So many have each opening with each kind of Ceph.
+const SEEDS_FOR_CEPH_GOALS: u64 = 30;
 /// Seeds that the summary names for each broken rule.
 const SEEDS_SHOWN: usize = 10;
 const FOLDER_PREFIX: &str = "drover-sim-";
@@ -65,16 +67,20 @@ impl Totals {
         print_line(&format!("replay: {bug}cargo xtask sim --seed {seed}\n"));
     }
 
-    fn check_coverage(&mut self) {
-        let unused: Vec<_> = users::methods()
+    fn check_coverage(&mut self, has_ceph: bool) {
+        let methods = users::methods().filter(|method| users::ceph::METHODS.contains(method) == has_ceph);
+        let (seeds_min, goals): (u64, Vec<&str>) = match has_ceph {
+            true => (SEEDS_FOR_CEPH_GOALS, checks::CEPH_GOALS.into()),
+            false => (
+                SEEDS_FOR_ALL_COMMANDS,
+                checks::deadline_rules().chain(checks::BACKUP_GOALS).collect(),
+            ),
+        };
+        let unused: Vec<_> = methods
             .filter(|method| !self.accepted.contains_key(*method))
-            .chain(
-                checks::deadline_rules()
-                    .chain(checks::BACKUP_GOALS)
-                    .filter(|rule| !self.met.contains_key(*rule)),
-            )
+            .chain(goals.into_iter().filter(|goal| !self.met.contains_key(*goal)))
             .collect();
-        if self.seeds >= SEEDS_FOR_ALL_COMMANDS && !unused.is_empty() {
+        if self.seeds >= seeds_min && !unused.is_empty() {
             self.violations += 1;
             print_line(&format!(
                 "the search has never reached these commands and deadlines: {}",
@@ -178,7 +184,7 @@ pub fn search(arguments: &Arguments) -> anyhow::Result<bool> {
             print_line(&format!("trace {:016x}", outcome.trace));
         }
     }
-    totals.check_coverage();
+    totals.check_coverage(*arguments.seeds().start() >= shape::CEPH_SEEDS);
     for (rule, seeds) in totals.broken.iter().filter(|_| arguments.keep_going) {
         let first = &seeds[..seeds.len().min(SEEDS_SHOWN)];
         print_line(&format!(

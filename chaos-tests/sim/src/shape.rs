@@ -1,7 +1,7 @@
 //! The kind of installation that a run has.
 
 use std::net::Ipv4Addr;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use crate::identities::HOSTS_MAX;
 use crate::kernel::random;
@@ -11,13 +11,22 @@ const HOSTS_USUAL: u8 = 5;
 const HOSTS_MANY: u8 = 7;
 /// One run in so many has enough hosts for the leader to pace them. It takes as long as twenty others.
 const RUNS_PER_LARGE_CLUSTER: u64 = 400;
+/// Further memory of each host in a run with Ceph, MiB.
+const CEPH_MEMORY_MIB: u64 = 3_072;
+/// The seeds from this one on have Ceph on the hosts. Their runs are longer, so a search chooses them or the others.
+pub const CEPH_SEEDS: u64 = 9_000_000_000;
 
+static SEED: AtomicU64 = AtomicU64::new(0);
 static HAS_GUEST_FEATURES: AtomicBool = AtomicBool::new(false);
 static HAS_FIREWALL: AtomicBool = AtomicBool::new(false);
 static HAS_BACKUPS: AtomicBool = AtomicBool::new(false);
 
 /// Decides what follows from the seed itself, without a random number.
 pub fn note_seed(seed: u64) {
+    SEED.store(seed, Ordering::Relaxed);
+    if has_ceph() {
+        return;
+    }
     HAS_GUEST_FEATURES.store(seed % 8 == 7, Ordering::Relaxed);
     HAS_FIREWALL.store(seed % 8 == 5, Ordering::Relaxed);
     HAS_BACKUPS.store(is_backup_seed(seed), Ordering::Relaxed);
@@ -25,7 +34,22 @@ pub fn note_seed(seed: u64) {
 
 /// One seed in eight has VM backups.
 pub fn is_backup_seed(seed: u64) -> bool {
-    seed % 8 == 3
+    seed % 8 == 3 && seed < CEPH_SEEDS
+}
+
+/// The position of this run among those with Ceph.
+pub fn ceph_run() -> Option<u64> {
+    SEED.load(Ordering::Relaxed).checked_sub(CEPH_SEEDS)
+}
+
+/// Whether this run has Ceph on its hosts. Ask this before drawing a random number for it.
+pub fn has_ceph() -> bool {
+    ceph_run().is_some()
+}
+
+/// In three of five runs with Ceph, Drover has set it up.
+pub fn has_managed_ceph() -> bool {
+    ceph_run().is_some_and(|run| matches!(run % 5, 1 | 2 | 4))
 }
 
 /// Whether this run has VM backups. Ask this before drawing a random number for them.
@@ -68,6 +92,7 @@ impl Shape {
     /// Hosts are large, mixed, or so small that VMs compete for them.
     pub fn choose() -> Self {
         let hosts = match random::below(RUNS_PER_LARGE_CLUSTER) {
+            _ if has_ceph() => random::one_of([3, 3, HOSTS_USUAL]),
             0 => HOSTS_MAX,
             _ if random::chance(8) => 2,
             _ if random::chance(12) => HOSTS_MANY,
@@ -76,7 +101,7 @@ impl Shape {
         let sizes = random::one_of([[8_192; 3], [1_024, 4_096, 16_384], [640, 1_024, 1_536]]);
         let (keepers_percent, has_two_links) = (random::one_of([100, 100, 65]), random::chance(20));
         let host = |_| HostShape {
-            memory_mib: random::one_of(sizes),
+            memory_mib: random::one_of(sizes) + if has_ceph() { CEPH_MEMORY_MIB } else { 0 },
             has_keeper: random::chance(keepers_percent),
             has_two_links,
         };

@@ -297,7 +297,8 @@ impl Disk {
     /// Whether [`Disk::acquire`] would succeed now.
     pub fn check_available(&self) -> Result<(), ApiError> {
         let storage = storage();
-        if !storage.locking {
+        // On Ceph, a new writer takes the disk from the old one.
+        if !storage.locking || self.key.split('/').next() == Some(pools::CEPH) {
             return Ok(());
         }
         let mut holders = storage.locks.get(&self.key).into_iter().flatten();

@@ -9,6 +9,7 @@
 //! | `guests` | handlers for VMs |
 //! | `storage` | handlers for volumes and images |
 //! | `backups` | handlers for the backups of VMs |
+//! | `ceph` | handlers for Ceph on the hosts, and the leader's calls to Ceph |
 //! | `operations` | handlers for long-running operations |
 //! | `memory` | the leader's in-memory data, shared with reconcilers and metrics |
 //!
@@ -19,6 +20,7 @@ mod agents;
 pub mod auth;
 mod backups;
 mod calls;
+mod ceph;
 mod cluster;
 mod guests;
 pub mod memory;

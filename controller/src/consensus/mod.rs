@@ -85,7 +85,7 @@ use self::read_index::{ReadIndex, await_applied};
 use self::resign::Resignation;
 use self::state_machine::Shared;
 use self::types::{Metrics, Raft};
-use self::wakeups::Wakeup;
+use self::wakeups::{Wakeup, uses_ceph};
 
 /// How long a shutdown waits until openraft's tasks have closed the store.
 const RELEASE_TIMEOUT: Duration = Duration::from_secs(10);
@@ -449,6 +449,14 @@ impl Consensus {
     pub(crate) async fn first_backup_store(&self) {
         let announced = self.inner.shared.wakeups.next_store();
         if self.read(|state| state.backup_stores().next().is_none()) {
+            announced.await;
+        }
+    }
+
+    /// Returns when the cluster uses a Ceph.
+    pub(crate) async fn first_ceph(&self) {
+        let announced = self.inner.shared.wakeups.next_ceph();
+        if !self.read(uses_ceph) {
             announced.await;
         }
     }

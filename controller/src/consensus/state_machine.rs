@@ -30,7 +30,7 @@ use super::log_time::LogTime;
 use super::proposer::is_of_user;
 use super::types::{Answer, Entry, LogId, Proposal, SnapshotMeta, StoredMembership, TypeConfig};
 use super::unapplied::Unapplied;
-use super::wakeups::Wakeups;
+use super::wakeups::{Wakeups, uses_ceph};
 use super::wire;
 use crate::threads::{Threads, compute};
 
@@ -129,6 +129,9 @@ impl Shared {
         self.wakeups.wake(topics);
         if self.read(|state| state.backup_stores().next().is_some()) {
             self.wakeups.announce_store();
+        }
+        if self.read(uses_ceph) {
+            self.wakeups.announce_ceph();
         }
     }
 

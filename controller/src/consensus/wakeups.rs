@@ -2,22 +2,33 @@
 
 use std::collections::BTreeMap;
 
-use drover_state::Topic;
+use drover_state::levels::CEPH_ON_HOSTS;
+use drover_state::{State, Topic};
 use futures_util::future::select_all;
 use parking_lot::Mutex;
 use tokio::sync::futures::Notified;
 use tokio::sync::{Notify, watch};
 
-/// Subscriptions by topic. A change drops the topic's sender, waking its receivers. The [`Notify`] signals a backup store.
+/// Subscriptions by topic. A change drops the topic's sender, waking its receivers.
 #[derive(Default)]
-pub(super) struct Wakeups(Mutex<BTreeMap<Topic, watch::Sender<()>>>, Notify);
+pub(super) struct Wakeups {
+    senders: Mutex<BTreeMap<Topic, watch::Sender<()>>>,
+    store: Notify,
+    ceph: Notify,
+}
+
+/// Whether the leader has a Ceph to look after.
+pub(super) fn uses_ceph(state: &State) -> bool {
+    state.feature_level() >= CEPH_ON_HOSTS
+        && !(state.ceph().clusters.is_empty() && state.ceph_pool_names().is_empty())
+}
 
 /// A subscription that completes on the next change to any of its topics.
 pub(crate) struct Wakeup(Vec<watch::Receiver<()>>);
 
 impl Wakeups {
     pub(super) fn subscribe(&self, topics: impl IntoIterator<Item = Topic>) -> Wakeup {
-        let mut senders = self.0.lock();
+        let mut senders = self.senders.lock();
         Wakeup(
             topics
                 .into_iter()
@@ -29,15 +40,24 @@ impl Wakeups {
     /// Completes on the next [`Self::announce_store`]. Unlike a topic wait, this draws no random number from the runtime,
     /// so it does not affect the simulation of a cluster without a backup store.
     pub(super) fn next_store(&self) -> Notified<'_> {
-        self.1.notified()
+        self.store.notified()
     }
 
     pub(super) fn announce_store(&self) {
-        self.1.notify_waiters();
+        self.store.notify_waiters();
+    }
+
+    /// Like [`Self::next_store`], for [`Self::announce_ceph`].
+    pub(super) fn next_ceph(&self) -> Notified<'_> {
+        self.ceph.notified()
+    }
+
+    pub(super) fn announce_ceph(&self) {
+        self.ceph.notify_waiters();
     }
 
     pub(super) fn wake(&self, topics: &[Topic]) {
-        let mut senders = self.0.lock();
+        let mut senders = self.senders.lock();
         for topic in topics {
             match topic {
                 Topic::Everything => senders.clear(),

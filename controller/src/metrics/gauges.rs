@@ -8,6 +8,11 @@ use prometheus_client::metrics::MetricType;
 /// Name, help text, and how to read the value.
 pub(super) type Figure<T> = (&'static str, &'static str, fn(&T) -> Option<f64>);
 
+/// Replaces the characters in agent-supplied text that would break a label, because the encoder does not escape them.
+pub(super) fn label_value(text: &str) -> String {
+    text.replace(['"', '\\', '\n'], "_")
+}
+
 /// Encodes one gauge with its series; nothing if there are none.
 pub(super) fn gauges<L: EncodeLabelSet>(
     encoder: &mut DescriptorEncoder<'_>,

@@ -13,7 +13,7 @@ use prometheus_client::collector::Collector;
 use prometheus_client::encoding::DescriptorEncoder;
 use prometheus_client::metrics::MetricType;
 
-use super::gauges::{Figure, gauges};
+use super::gauges::{Figure, gauges, label_value};
 use super::pools::{self, PoolSpace};
 use super::{hosts, load};
 use crate::api::memory::availability::{NO_WITNESSES, availability};
@@ -274,8 +274,7 @@ impl LeaderView {
                     ("version", label_value(&spec.version)),
                     ("vmm_version", vmm_version.unwrap_or_default()),
                 ]);
-                view.loads
-                    .push((spec.name.clone(), spec.capacity.unwrap_or_default(), used));
+                view.loads.push((spec.name.clone(), host.guest_capacity(), used));
                 for pool in memory.leases.pools(&spec.name) {
                     let space = view.pools.entry(pool.name.clone()).or_default();
                     space.add(&pool);
@@ -419,11 +418,6 @@ impl LeaderView {
         }
         Ok(())
     }
-}
-
-/// Replaces the characters in agent-supplied text that would break a label, because the encoder does not escape them.
-fn label_value(text: &str) -> String {
-    text.replace(['"', '\\', '\n'], "_")
 }
 
 fn labels(migration: &Migration) -> Labels {

@@ -8,6 +8,7 @@
 //! | `load` | measured load of each VM and host | the leader |
 //! | `firewall` | dropped packets of each VM, and whether its rules are in force | the leader |
 //! | `pools` | the space of a pool, from the reports of all hosts | the leader |
+//! | `ceph` | health, space and daemons of Ceph on the hosts | the leader |
 //! | `backups` | ages and failures of backups, for each store and each VM | the leader |
 //! | `http` | requests at the port for browsers and programs | every controller: sum them |
 //! | `finished` | counters and histograms of migrations that ended while this controller was the leader | every controller: sum them |
@@ -15,6 +16,7 @@
 //! The format is OpenMetrics 1.0. The port supports only HTTP/2, which Prometheus and curl select automatically (ALPN).
 
 mod backups;
+mod ceph;
 pub mod finished;
 mod firewall;
 mod gauges;
@@ -67,6 +69,10 @@ pub(crate) fn route(
     memory.finished.register(&mut registry);
     memory.log_ins.register(&mut registry);
     registry.register_collector(Box::new(LiveGauges {
+        consensus: consensus.clone(),
+        memory: memory.clone(),
+    }));
+    registry.register_collector(Box::new(ceph::CephGauges {
         consensus: consensus.clone(),
         memory: memory.clone(),
     }));

@@ -1,19 +1,30 @@
 //! Drives a cluster shutdown, and ends it after the hosts have rebooted: see [`drover_state::cluster_shutdown`].
 
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use drover_proto::v1::AdvanceShutdown;
 use drover_proto::v1::command::Kind;
-use drover_state::cluster_shutdown::{most_hosts_rebooted, step_at};
+use drover_proto::v1::{AdvanceShutdown, ShutdownPhase};
+use drover_state::cluster_shutdown::{Step, most_hosts_rebooted, step_at};
 use drover_state::limits::BOOT_WAIT_MS;
 use drover_state::{State, Topic};
 
 use super::{Clock, Reconciler};
+use crate::api::memory::leader_memory::LeaderMemory;
 
-#[derive(Default)]
 pub(super) struct ClusterShutdown {
+    memory: Arc<LeaderMemory>,
     /// When this leader first observed that most hosts had rebooted.
     rebooted_since: Option<Instant>,
+}
+
+impl ClusterShutdown {
+    pub(super) fn new(memory: Arc<LeaderMemory>) -> Self {
+        Self {
+            memory,
+            rebooted_since: None,
+        }
+    }
 }
 
 impl Reconciler for ClusterShutdown {
@@ -34,8 +45,10 @@ impl Reconciler for ClusterShutdown {
         let has_waited = self.rebooted_since.is_some_and(|since| {
             now.instant.saturating_duration_since(since) >= Duration::from_millis(BOOT_WAIT_MS)
         });
+        let awaits_ceph = || self.memory.ceph.planner.lock().holds_shutdown(state, now.instant);
         Vec::from_iter(
             step_at(state, has_waited, now.unix_ms)
+                .filter(|step| *step != Step::Enter(ShutdownPhase::Stopped) || !awaits_ceph())
                 .map(|_| Kind::AdvanceShutdown(AdvanceShutdown { has_waited })),
         )
     }

@@ -1,13 +1,15 @@
 //! Drains hosts, and brings the VMs back after maintenance. [`drain_steps`] makes the decisions.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use drover_proto::v1::command::Kind;
 use drover_state::{State, Topic, drain_steps};
 
 use super::{Clock, Reconciler};
+use crate::api::memory::leader_memory::LeaderMemory;
 
-pub(super) struct Drains;
+pub(super) struct Drains(pub(super) Arc<LeaderMemory>);
 
 impl Reconciler for Drains {
     const NAME: &'static str = "drains";
@@ -20,7 +22,19 @@ impl Reconciler for Drains {
     }
 
     fn plan(&mut self, state: &State, now: Clock) -> Vec<Kind> {
-        drain_steps::plan(state, now.unix_ms)
+        let mut commands = drain_steps::plan(state, now.unix_ms);
+        commands.retain(|command| match command {
+            Kind::EndDrain(end) if end.reason.is_none() => {
+                !self
+                    .0
+                    .ceph
+                    .planner
+                    .lock()
+                    .holds_drain(state, &end.host, now.instant)
+            }
+            _ => true,
+        });
+        commands
     }
 }
 
@@ -40,6 +54,10 @@ mod tests {
 
     use super::*;
     use crate::reconcile::tests_support::{apply, cluster, now, vm_spec};
+
+    fn task() -> Drains {
+        Drains(Arc::default())
+    }
 
     fn at(unix_ms: u64) -> Clock {
         Clock { unix_ms, ..now() }
@@ -106,7 +124,7 @@ mod tests {
             ..CommitHandoverRequest::default()
         };
         apply(state, Kind::CommitHandover(commit));
-        let next = Drains.plan(state, at(0));
+        let next = task().plan(state, at(0));
         assert!(
             !matches!(next[..], [Kind::EndDrain(_)]),
             "its source may still be needed"
@@ -126,7 +144,7 @@ mod tests {
         let mut state = draining(&[("small", 100), ("large", 400)], OnStuck::Fail);
         let mut moved = Vec::new();
         while phase(&state) == DrainPhase::Moving {
-            let [next] = &Drains.plan(&state, at(0))[..] else {
+            let [next] = &task().plan(&state, at(0))[..] else {
                 panic!("nothing is left to do")
             };
             let next = next.clone();
@@ -140,7 +158,7 @@ mod tests {
             (phase(&state), moved),
             (DrainPhase::Empty, vec!["large".into(), "small".into()])
         );
-        assert!(Drains.plan(&state, at(0)).is_empty());
+        assert!(task().plan(&state, at(0)).is_empty());
     }
 
     #[test]
@@ -151,7 +169,7 @@ mod tests {
         // Aborts each migration until none is planned; returns their throttles.
         let attempts = |state: &mut State| {
             let mut throttles = Vec::new();
-            while let Some(plan @ Kind::PlanMigration(_)) = Drains.plan(state, at(60_000)).pop() {
+            while let Some(plan @ Kind::PlanMigration(_)) = task().plan(state, at(60_000)).pop() {
                 apply(state, plan);
                 let migration = state.migrations().next_back().unwrap().clone();
                 throttles.push(migration.options.unwrap().max_throttle_percent);
@@ -201,7 +219,7 @@ mod tests {
                 ..MigrationPolicy::default()
             });
             for _ in 0..ATTEMPTS_MAX {
-                let plan = Drains.plan(&state, at(60_000)).remove(0);
+                let plan = task().plan(&state, at(60_000)).remove(0);
                 apply(&mut state, plan);
                 let abort = AbortMigrationRequest {
                     migration: state.vm("web").unwrap().migration.clone(),
@@ -210,7 +228,7 @@ mod tests {
                 };
                 apply(&mut state, Kind::AbortMigration(abort));
             }
-            let Kind::NoteDrain(note) = Drains.plan(&state, at(60_000)).remove(0) else {
+            let Kind::NoteDrain(note) = task().plan(&state, at(60_000)).remove(0) else {
                 panic!("the VM is not stuck")
             };
             note.reason.unwrap().message
@@ -231,10 +249,10 @@ mod tests {
             bandwidth_mib_s: Some(1),
             ..MigrationPolicy::default()
         });
-        let plan = Drains.plan(&state, at(0)).remove(0);
+        let plan = task().plan(&state, at(0)).remove(0);
         apply(&mut state, plan);
         let deadline_ms = state.host("host1").unwrap().drain.as_ref().unwrap().deadline_ms;
-        let Kind::EndDrain(end) = Drains.plan(&state, at(deadline_ms)).remove(0) else {
+        let Kind::EndDrain(end) = task().plan(&state, at(deadline_ms)).remove(0) else {
             panic!("the drain goes on")
         };
         let message = end.reason.unwrap().message;
@@ -246,7 +264,7 @@ mod tests {
     fn failed_vm_does_not_block_restoring_a_drained_host() {
         let mut state = draining(&[("web", 100)], OnStuck::Fail);
         let step = |state: &mut State, unix_ms| {
-            let next = Drains.plan(state, at(unix_ms)).remove(0);
+            let next = task().plan(state, at(unix_ms)).remove(0);
             apply(state, next);
         };
         step(&mut state, 0);
@@ -274,11 +292,11 @@ mod tests {
     #[test]
     fn drain_fails_with_a_reason_if_the_host_goes_down() {
         let mut state = draining(&[("small", 100), ("large", 400)], OnStuck::Wait);
-        let first = Drains.plan(&state, at(0)).remove(0);
+        let first = task().plan(&state, at(0)).remove(0);
         apply(&mut state, first);
         carry_out(&mut state);
         apply(&mut state, Kind::HostDown(HostDown { host: "host1".into() }));
-        for next in Drains.plan(&state, at(0)) {
+        for next in task().plan(&state, at(0)) {
             apply(&mut state, next);
         }
         let drain = state.host("host1").unwrap().drain.clone().unwrap();
@@ -295,14 +313,14 @@ mod tests {
             }
             let mut since_ms = state.host("host1").unwrap().drain.as_ref().unwrap().deadline_ms;
             if is_stuck {
-                let noted = Drains.plan(&state, at(0)).remove(0);
+                let noted = task().plan(&state, at(0)).remove(0);
                 apply(&mut state, noted);
                 since_ms = STUCK_AFTER_MS;
             }
             let (name, force_after_ms) = ("deaf".to_owned(), 0);
             apply(&mut state, Kind::ShutdownVm(ShutdownVm { name, force_after_ms }));
-            assert_eq!(Drains.plan(&state, at(since_ms + SHUTDOWN_MS - 1)), []);
-            let force = Drains.plan(&state, at(since_ms + SHUTDOWN_MS)).remove(0);
+            assert_eq!(task().plan(&state, at(since_ms + SHUTDOWN_MS - 1)), []);
+            let force = task().plan(&state, at(since_ms + SHUTDOWN_MS)).remove(0);
             apply(&mut state, force);
             assert_eq!(state.vm("deaf").unwrap().state(), VmState::Stopping);
         }
@@ -317,7 +335,7 @@ mod tests {
         };
         apply(&mut state, Kind::RestartVm(restart));
         let deadline_ms = state.host("host1").unwrap().drain.as_ref().unwrap().deadline_ms;
-        let next = Drains.plan(&state, at(deadline_ms + SHUTDOWN_MS));
+        let next = task().plan(&state, at(deadline_ms + SHUTDOWN_MS));
         assert!(
             matches!(&next[..], [Kind::NoteDrain(note)] if note.stops),
             "{next:?}"
@@ -331,14 +349,14 @@ mod tests {
             for host in ["host2", "host3"] {
                 apply(&mut state, Kind::HostDown(HostDown { host: host.into() }));
             }
-            let noted = Drains.plan(&state, at(0));
+            let noted = task().plan(&state, at(0));
             assert!(
                 matches!(&noted[..], [Kind::NoteDrain(note)] if note.reason.is_some()),
                 "{noted:?}"
             );
             apply(&mut state, noted[0].clone());
-            assert!(Drains.plan(&state, at(STUCK_AFTER_MS - 1)).is_empty());
-            let next = Drains.plan(&state, at(STUCK_AFTER_MS));
+            assert!(task().plan(&state, at(STUCK_AFTER_MS - 1)).is_empty());
+            let next = task().plan(&state, at(STUCK_AFTER_MS));
             let is_right = match (on_stuck, &next[..]) {
                 (OnStuck::Fail, [Kind::EndDrain(end)]) => {
                     end.reason.as_ref().unwrap().message.contains("wide")
@@ -348,7 +366,7 @@ mod tests {
                 _ => false,
             };
             assert!(is_right, "{on_stuck:?}: {next:?}");
-            let late = Drains.plan(
+            let late = task().plan(
                 &state,
                 at(state.host("host1").unwrap().drain.as_ref().unwrap().deadline_ms),
             );
@@ -360,7 +378,7 @@ mod tests {
     #[test]
     fn stop_policy_aborts_migrations_at_deadline_and_waits_for_force_off() {
         let mut state = draining(&[("moving", 400), ("waiting", 100)], OnStuck::Stop);
-        let first = Drains.plan(&state, at(0)).remove(0);
+        let first = task().plan(&state, at(0)).remove(0);
         apply(&mut state, first);
         assert_eq!(state.active_migrations().count(), 1);
         // Advance well past the deadline, as if a new leader took over late.
@@ -368,7 +386,7 @@ mod tests {
         for _ in 0..2 {
             let stop = drover_proto::v1::Command {
                 now_ms,
-                kind: Drains.plan(&state, at(now_ms)).pop(),
+                kind: task().plan(&state, at(now_ms)).pop(),
                 ..Default::default()
             };
             drover_state::into_result(drover_state::apply(&mut state, &stop).0).unwrap();
@@ -380,8 +398,8 @@ mod tests {
                 .all(|vm| !vm.desired_running && vm.force_after_ms == SHUTDOWN_MS)
         );
         let end_ms = now_ms + SHUTDOWN_MS + FORCE_OFF_MS;
-        assert!(Drains.plan(&state, at(end_ms - 1)).is_empty());
-        let late = Drains.plan(&state, at(end_ms));
+        assert!(task().plan(&state, at(end_ms - 1)).is_empty());
+        let late = task().plan(&state, at(end_ms));
         assert!(
             matches!(&late[..], [Kind::EndDrain(end)] if end.reason.is_some()),
             "{late:?}"
@@ -397,7 +415,7 @@ mod tests {
             let mut spec = state.host("host1").unwrap().spec.clone().unwrap();
             spec.capacity.as_mut().unwrap().cpus = cpus;
             apply(&mut state, Kind::RegisterHost(spec));
-            while let Some(next) = Drains.plan(&state, at(0)).pop() {
+            while let Some(next) = task().plan(&state, at(0)).pop() {
                 apply(&mut state, next);
             }
             assert_eq!(state.active_migrations().count(), at_once, "{cpus} processors");
@@ -427,11 +445,11 @@ mod tests {
                 ..Default::default()
             };
             drover_state::into_result(drover_state::apply(&mut state, &drain).0).unwrap();
-            let emptied = Drains.plan(&state, at(0));
+            let emptied = task().plan(&state, at(0));
             apply(&mut state, emptied[0].clone());
-            assert!(Drains.plan(&state, at(0)).is_empty());
+            assert!(task().plan(&state, at(0)).is_empty());
             apply(&mut state, boots("two"));
-            assert_eq!(Drains.plan(&state, at(0)).len(), opens, "{by}");
+            assert_eq!(task().plan(&state, at(0)).len(), opens, "{by}");
         }
     }
 }

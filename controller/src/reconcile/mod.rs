@@ -113,7 +113,7 @@ pub fn spawn(consensus: &Consensus, memory: &Arc<LeaderMemory>) -> JoinSet<()> {
     start(&mut tasks, consensus, members::Members::new(consensus.clone()));
     start(&mut tasks, consensus, balance::Balance::new(memory.clone()));
     start(&mut tasks, consensus, clock::Clocks(consensus.clone()));
-    start(&mut tasks, consensus, drains::Drains);
+    start(&mut tasks, consensus, drains::Drains(memory.clone()));
     start(
         &mut tasks,
         consensus,
@@ -122,7 +122,7 @@ pub fn spawn(consensus: &Consensus, memory: &Arc<LeaderMemory>) -> JoinSet<()> {
     start(
         &mut tasks,
         consensus,
-        cluster_shutdown::ClusterShutdown::default(),
+        cluster_shutdown::ClusterShutdown::new(memory.clone()),
     );
     start(&mut tasks, consensus, host_problems::HostProblems(memory.clone()));
     start(&mut tasks, consensus, pool_space::PoolSpace(memory.clone()));

@@ -3,14 +3,17 @@
 //! A start is cancelled at once if its host has reported a cause, and otherwise at a deadline. The deadline doubles with each
 //! failed attempt, so that a VM also starts when all hosts are slow. A restore from a snapshot has no deadline, because it
 //! copies disks of any size. Each leader counts the time from when it first saw the start.
+//!
+//! While a start waits for Ceph, its VM says so, and the time begins again afterwards.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use drover_proto::v1::command::Kind;
-use drover_proto::v1::{CancelStart, Vm};
-use drover_state::levels::HOST_PROBLEMS;
+use drover_proto::v1::{CancelStart, NoteStrandedVm, Vm};
+use drover_proto::{ApiError, Code};
+use drover_state::levels::{HOST_PROBLEMS, POOL_STALLS};
 use drover_state::start_queue::start_obstacle;
 use drover_state::{State, awaits_first_report, epoch_of, host_of};
 
@@ -56,6 +59,7 @@ impl Reconciler for OverdueStarts {
         }
         let before = std::mem::take(&mut self.seen);
         let is_responsive = starts::is_responsive(&self.memory, state, now);
+        let stalls = starts::stalls(&self.memory, state, now);
         let mut commands = Vec::new();
         // Skip VMs on unresponsive hosts, because failover handles those VMs.
         for vm in state
@@ -64,7 +68,12 @@ impl Reconciler for OverdueStarts {
         {
             let Some(spec) = &vm.spec else { continue };
             let start = (spec.name.clone(), epoch_of(vm));
-            let since = before.get(&start).copied().unwrap_or(now.instant);
+            let stall = stalls.reason(state, vm, Some(host_of(vm)));
+            let since = before
+                .get(&start)
+                .filter(|_| stall.is_none())
+                .copied()
+                .unwrap_or(now.instant);
             if vm.restore.is_none() {
                 self.seen.insert(start, since);
             }
@@ -81,10 +90,26 @@ impl Reconciler for OverdueStarts {
                     epoch: epoch_of(vm),
                     message,
                 }));
+            } else if state.feature_level() >= POOL_STALLS {
+                commands.extend(note_stall(vm, stall));
             }
         }
         commands
     }
+}
+
+/// The command that makes the VM's reason show `stall`, unless it does or the VM has another reason.
+fn note_stall(vm: &Vm, stall: Option<ApiError>) -> Option<Kind> {
+    let is_outdated = match &vm.reason {
+        Some(why) => why.code == Code::PoolStalled.as_str() && stall.is_none(),
+        None => stall.is_some(),
+    };
+    let spec = vm.spec.as_ref().filter(|_| is_outdated)?;
+    Some(Kind::NoteStrandedVm(NoteStrandedVm {
+        vm: spec.name.clone(),
+        expected_epoch: epoch_of(vm),
+        reason: stall.map(Into::into),
+    }))
 }
 
 fn deadline(state: &State, vm: &Vm) -> Duration {
@@ -95,11 +120,76 @@ fn deadline(state: &State, vm: &Vm) -> Duration {
 
 #[cfg(test)]
 mod tests {
-    use drover_proto::v1::{CreateVm, RaiseFeatureLevel};
+    use drover_proto::v1::{
+        AddPoolRequest, CreateVm, CreateVolume, PoolStatus, RaiseFeatureLevel, VmDisk, Volume,
+    };
 
     use super::*;
     use crate::reconcile::placement;
-    use crate::reconcile::tests_support::{apply, cluster, memory, seconds_until_command, vm_spec};
+    use crate::reconcile::tests_support::{apply, cluster, memory, now, seconds_until_command, vm_spec};
+
+    /// The VM `a` is starting on host1, with a volume in the pool `ceph1`.
+    fn starting_on_ceph() -> State {
+        let mut state = cluster();
+        let pool = AddPoolRequest {
+            name: "ceph1".into(),
+            conf: "/ceph.conf".into(),
+            rbd_pool: "vms".into(),
+            keyring: "/keyring".into(),
+            ..AddPoolRequest::default()
+        };
+        let mut host = state.host("host1").unwrap().spec.clone().unwrap();
+        host.pools.push("ceph1".into());
+        host.device_model = 11;
+        let volume = Some(Volume {
+            name: "root".into(),
+            pool: "ceph1".into(),
+            size_bytes: 1 << 20,
+            ..Volume::default()
+        });
+        let mut spec = vm_spec("a", 16);
+        spec.disks.push(VmDisk {
+            volume: "root".into(),
+            ..VmDisk::default()
+        });
+        for kind in [
+            Kind::RaiseFeatureLevel(RaiseFeatureLevel { level: POOL_STALLS }),
+            Kind::AddPool(pool),
+            Kind::RegisterHost(host),
+            Kind::CreateVolume(CreateVolume { volume }),
+            Kind::CreateVm(CreateVm {
+                spec: Some(spec),
+                start: true,
+            }),
+            placement::command("a".into(), 0, Ok("host1".into())),
+        ] {
+            apply(&mut state, kind);
+        }
+        state
+    }
+
+    #[test]
+    fn a_start_that_waits_for_ceph_says_so_and_has_no_deadline() {
+        let (mut state, memory) = (starting_on_ceph(), memory());
+        for (stalled, code, deadline) in [(true, "pool_stalled", None), (false, "", Some(120))] {
+            let pool = PoolStatus {
+                name: "ceph1".into(),
+                stalled,
+                ..PoolStatus::default()
+            };
+            memory.leases.note_pools(1, "host1", &[pool]);
+            let mut task = OverdueStarts::new(memory.clone());
+            for kind in task.plan(&state, now()) {
+                apply(&mut state, kind);
+            }
+            assert_eq!(
+                state.vm("a").unwrap().reason.clone().unwrap_or_default().code,
+                code
+            );
+            task.begin(1);
+            assert_eq!(seconds_until_command(&mut task, &state, 0..999), deadline);
+        }
+    }
 
     #[test]
     fn a_start_is_cancelled_after_two_minutes_once_all_controllers_support_it() {

@@ -9,7 +9,7 @@ use std::time::Duration;
 use drover_proto::v1::command::Kind;
 use drover_proto::v1::{GatherVolumes, Reason, Vm, VmState};
 use drover_state::limits::REASON_BYTES_MAX;
-use drover_state::start_queue::{self, Situation};
+use drover_state::start_queue::{self, Situation, Stalls};
 use drover_state::{State, Topic, epoch_of};
 
 use super::{COMMANDS_AT_ONCE_MAX, Clock, Reconciler, failover, placement};
@@ -27,6 +27,14 @@ pub(super) fn is_responsive<'a>(
 ) -> impl Fn(&str) -> bool + use<'a> {
     let within = Duration::from_millis(state.settings().lease_ms / 4 * 3).max(SILENT_MIN);
     move |host| memory.leases.is_responsive(host, within, now.instant)
+}
+
+/// The stalled Ceph pools of the responsive hosts.
+pub(super) fn stalls(memory: &Arc<LeaderMemory>, state: &State, now: Clock) -> Stalls {
+    let is_responsive = is_responsive(memory, state, now);
+    Stalls::new(state, |host| {
+        is_responsive(host).then(|| memory.leases.pools(host))
+    })
 }
 
 pub(super) struct Starts {
@@ -51,7 +59,7 @@ impl Reconciler for Starts {
             problems: &self.memory.host_problems.all(state),
             starts_max: COMMANDS_AT_ONCE_MAX,
         };
-        let plan = start_queue::plan(state, &situation);
+        let plan = start_queue::plan_with_stalls(state, &situation, &stalls(&self.memory, state, now));
         if !plan.starts.is_empty() {
             return plan
                 .starts

@@ -187,6 +187,10 @@ struct RemoveHostQuery {
     #[serde(default)]
     #[param(required = false)]
     keep_record: bool,
+    /// Remove the host even if the Ceph that Drover has set up does not answer, or still needs the host's daemons.
+    #[serde(default)]
+    #[param(required = false)]
+    ignore_ceph: bool,
 }
 
 /// Remove a host that has no VMs from the cluster permanently
@@ -202,6 +206,7 @@ async fn remove_host(
         name,
         abandon_data: query.abandon_data,
         keep_record: query.keep_record,
+        ignore_ceph: query.ignore_ceph,
     };
     answer(call.api.remove_host(call.with(request))).await
 }

@@ -31,6 +31,7 @@ mod auth;
 mod backup;
 mod backup_settings;
 mod bmc;
+mod ceph;
 mod cluster;
 mod connect;
 mod console;
@@ -134,6 +135,7 @@ fn routes() -> OpenApiRouter<Rest> {
         ("volumes", volumes::routes()),
         ("volumes", volume_export::routes()),
         ("volumes", pools::routes()),
+        ("volumes", ceph::routes()),
         ("networks", networks::routes()),
         ("firewall", firewall::routes()),
         ("images", images::routes()),

@@ -35,12 +35,13 @@ const ABOUT: &str = "The operations of a Drover cluster, in JSON. Objects have t
      `null`. Send a token in the header `Authorization: Bearer TOKEN`.";
 
 /// Descriptions of the path parameters.
-const NAMES: [(&str, &str); 18] = [
+const NAMES: [(&str, &str); 19] = [
     ("vm", "Name of the VM"),
     ("host", "Name of the host"),
     ("controller", "Name of the controller"),
     ("volume", "Name of the volume"),
     ("pool", "Name of the pool"),
+    ("disk", "UUID of the OSD, or its number as `3` or `osd.3`"),
     ("network", "Name of the network"),
     ("image", "Name of the image"),
     (

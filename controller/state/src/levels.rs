@@ -282,6 +282,12 @@ pub const BMC_IDENTITY: u32 = 4;
 /// The state records damaged, missing and protected backups, and each policy's results. Restores precede scheduled work.
 pub const BACKUP_HEALTH: u32 = 4;
 
+/// Drains wait for Ceph, and Drover manages a Ceph on its hosts.
+pub const CEPH_ON_HOSTS: u32 = 4;
+
+/// A VM whose start waits for Ceph has the reason `pool_stalled`.
+pub const POOL_STALLS: u32 = 4;
+
 /// The level that a controller needs to apply the command: the highest of its kind, its fields and their values.
 pub fn level_of(kind: &Kind) -> u32 {
     let of_values = match kind {

@@ -152,6 +152,12 @@ pub const SERIAL_BYTES_MAX: usize = 20;
 pub const VOLUME_BYTES_UNIT: u64 = 1 << 20;
 /// Maximum number of Ceph pools; every host checks each of them.
 pub const CEPH_POOLS_MAX: usize = 16;
+/// Maximum number of recorded daemons of one Ceph. Each change of a record copies them all.
+pub const CEPH_DAEMONS_MAX: usize = 4_096;
+/// Maximum number of monitors that `ctl ceph join` sets up. Five survive the loss of two.
+pub const CEPH_MONITORS_MAX: usize = 5;
+/// Maximum number of daemons or events in each list of a command about Ceph.
+pub const CEPH_CHANGES_MAX: usize = 128;
 /// Sector size, in bytes. The size of a volume on an NBD export is a multiple of it.
 pub const SECTOR_BYTES: u64 = 512;
 /// Maximum volume size, in bytes.

@@ -480,6 +480,13 @@ impl Agent for Console {
         Err(Status::unimplemented("an agent of a released version"))
     }
 
+    async fn call_ceph(
+        &self,
+        request: Request<v1::CallCephRequest>,
+    ) -> Result<Response<v1::CallCephResponse>, Status> {
+        crate::support::ceph::answer(request.get_ref()).map(Response::new)
+    }
+
     /// Passes one check, which is named after the folder of the trial.
     async fn probe_backup_store(
         &self,

@@ -7,6 +7,7 @@ mod agreement;
 mod api;
 mod backups;
 mod bmc;
+mod ceph;
 mod certificates;
 mod clock;
 mod cluster;

@@ -1,6 +1,6 @@
 //! Tests admission control, removed hosts and backups, through the API.
 
-use std::time::{SystemTime, UNIX_EPOCH};
+use std::time::{Instant, SystemTime, UNIX_EPOCH};
 
 use drover_proto::{Code, v1};
 use drover_state::State;
@@ -140,7 +140,19 @@ async fn host_shutdown_takes_over_a_running_drain_and_shortens_its_deadline() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn new_cluster_reports_its_raised_feature_level_to_the_first_caller() {
-    let cluster = Cluster::start(1, &patient()).await;
-    let caller = user(&cluster, 0).who_am_i(v1::WhoAmIRequest::default()).await;
-    assert_ne!(caller.unwrap().into_inner().feature_level, 0);
+    support::soon("a first answer with a feature level", async {
+        loop {
+            let mut cluster = Cluster::start_unformed(1, &patient()).await;
+            let mut admin = user(&cluster, 0);
+            let began = Instant::now();
+            let answer = admin.who_am_i(v1::WhoAmIRequest::default()).await;
+            if matches!(&answer, Ok(caller) if caller.get_ref().feature_level != 0) {
+                return;
+            }
+            // On a busy machine the call's wait for the level can run out. Only then may another cluster try.
+            assert!(began.elapsed().as_millis() >= 1_500, "{answer:?}");
+            cluster.stop_all().await;
+        }
+    })
+    .await;
 }

@@ -63,6 +63,7 @@ const ROUTES: readonly (readonly [pattern: string, page: (params: Params) => JSX
   ["/storage", () => <StoragePage tab="Volumes" />],
   ["/storage/images", () => <StoragePage tab="Images" />],
   ["/storage/pools", () => <StoragePage tab="Pools" />],
+  ["/storage/ceph", () => <StoragePage tab="Ceph" />],
   ["/backups", () => <BackupsPage tab="Status" />],
   ["/backups/contents", () => <BackupsPage tab="Contents" />],
   ["/backups/stores", () => <BackupsPage tab="Stores" />],

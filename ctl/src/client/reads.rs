@@ -4,7 +4,7 @@ use std::sync::atomic::Ordering::Relaxed;
 
 use drover_proto::levels::Since;
 use drover_proto::{Code, rpc, v1};
-use drover_views::VolumeView;
+use drover_views::{CephView, VolumeView};
 use futures_util::future::LocalBoxFuture;
 
 use super::{CALL_TIMEOUT, Client, RetryPolicy};
@@ -56,6 +56,13 @@ impl Client {
             allow_stale: false,
         };
         self.ask::<rpc::GetHost>(request).await
+    }
+
+    /// The status of Ceph. The leader waits some seconds for Ceph's answer.
+    pub async fn ceph(&self) -> Result<CephView> {
+        let answer =
+            self.ask_with::<rpc::GetCeph>(Default::default(), RetryPolicy::default(), CALL_TIMEOUT * 2);
+        Ok(answer.await?.into())
     }
 
     /// All VMs.

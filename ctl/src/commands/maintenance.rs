@@ -53,7 +53,8 @@ The first failure stops the run; the same command continues it.
 
 Example:
   ctl maintenance run --exec 'ssh root@$DROVER_ADDRESS \\
-    \"apt-get update && apt-get -y upgrade && systemd-run --on-active=2 systemctl reboot\"'";
+    \"apt-get update && apt-get -y upgrade &&
+     systemd-run --on-active=2 --timer-property=AccuracySec=1s systemctl reboot\"'";
 
 /// `ctl maintenance …`
 #[derive(Debug, Subcommand)]
@@ -69,18 +70,21 @@ pub struct MaintenanceArgs {
     /// Command for each drained host, run by `sh -c` on this machine with $DROVER_HOST (name) and $DROVER_ADDRESS
     #[arg(long, value_name = "COMMAND")]
     pub exec: String,
-    /// Hosts, in this order [default: all]
+    /// Hosts, in this order [default: all, those with a Ceph monitor first]
     #[arg(long, value_delimiter = ',', value_name = "HOST,…")]
     pub hosts: Vec<String>,
     /// Only hosts with this label (see `ctl host set`)
     #[arg(long, value_name = "KEY=VALUE", conflicts_with = "hosts")]
     pub label: Option<String>,
-    /// Number of hosts at a time, 1 to 64; a host that also runs a controller is maintained alone
+    /// Number of hosts at a time, 1 to 64; a host that also runs a controller or Ceph is maintained alone
     #[arg(long, value_parser = clap::value_parser!(u32).range(1..=64), default_value_t = 1, value_name = "N")]
     pub parallel: u32,
     /// If a VM cannot be migrated: fail, wait or stop, as in `ctl host drain`
     #[arg(long, value_enum, hide_possible_values = true, value_name = "ACTION")]
     pub on_stuck: Option<OnStuck>,
+    /// Do not wait until Ceph can do without each host; the run may then stop all writes to Ceph
+    #[arg(long)]
+    pub ignore_ceph: bool,
     /// Time to wait for a reboot to begin; a host that stays up longer counts as not rebooted
     #[arg(long, value_parser = parse_duration, default_value = "20s", value_name = "DURATION")]
     pub settle: Duration,
@@ -168,6 +172,7 @@ pub async fn run(mut session: Session, command: &MaintenanceCommand) -> Result<(
     // The cluster is there. What is looked after may take its controllers down for a while.
     session.client.wait_out_outages(args.timeout, session.out);
     let session = &session;
+    let ranks = ceph_ranks(&known, args.hosts.is_empty());
     let is_chosen = |host: &v1::Host| {
         args.label
             .as_ref()
@@ -197,11 +202,12 @@ pub async fn run(mut session: Session, command: &MaintenanceCommand) -> Result<(
     for host in &done {
         session.out.note(&format!("{host} is already done"));
     }
-    let left: Vec<String> = hosts
+    let mut left: Vec<String> = hosts
         .iter()
         .filter(|host| !done.contains(host))
         .cloned()
         .collect();
+    left.sort_by_key(|host| ranks.get(host).copied());
     let all = async {
         for together in in_turns(session, args, left).await? {
             let outcomes = join_all(together.iter().map(|host| whole(session, args, host, &noted))).await;
@@ -223,7 +229,24 @@ pub async fn run(mut session: Session, command: &MaintenanceCommand) -> Result<(
         .done(&hosts, &format!("all {} hosts are done", hosts.len()))
 }
 
+/// The sort key of each host. A storage host that a stopped run has left drained goes first, because the other drains would
+/// wait for it. Monitors follow, because Ceph is upgraded in that order.
+fn ceph_ranks(hosts: &[v1::Host], monitors_first: bool) -> BTreeMap<String, u8> {
+    let ranked = |host: &v1::Host| {
+        let is_begun = host.cordon.as_ref().is_some_and(|cordon| cordon.reason == REASON);
+        let is_empty = host.drain.as_ref().map(v1::Drain::phase) == Some(v1::DrainPhase::Empty);
+        let rank = match host.ceph {
+            Some(ceph) if is_begun && (is_empty || ceph.has_permit) => 0,
+            Some(ceph) if monitors_first && ceph.monitors > 0 => 1,
+            _ => 2,
+        };
+        Some((host.spec.as_ref()?.name.clone(), rank))
+    };
+    hosts.iter().filter_map(ranked).collect()
+}
+
 /// Which hosts are taken at once. One that has a controller, too, goes alone: the cluster would lose its majority with two.
+/// So does one that runs Ceph.
 async fn in_turns(session: &Session, args: &MaintenanceArgs, left: Vec<String>) -> Result<Vec<Vec<String>>> {
     if args.parallel == 1 {
         return Ok(left.into_iter().map(|host| vec![host]).collect());
@@ -239,17 +262,19 @@ async fn in_turns(session: &Session, args: &MaintenanceArgs, left: Vec<String>) 
         .filter_map(|member| ip(&member.addr))
         .filter(|ip| !ip.is_loopback())
         .collect();
-    let (mut alone, mut others) = (Vec::new(), Vec::new());
+    let (mut storage, mut alone, mut others) = (Vec::new(), Vec::new(), Vec::new());
     for name in left {
-        let spec = session.client.host(&name).await?.spec.unwrap_or_default();
+        let host = session.client.host(&name).await?;
+        let spec = host.spec.unwrap_or_default();
         match ip(&spec.agent_addr).filter(|ip| controllers.contains(ip)) {
+            _ if host.ceph.is_some() => storage.push(vec![name]),
             Some(_) => alone.push(vec![name]),
             None => others.push(name),
         }
     }
     let at_once = usize::try_from(args.parallel).unwrap_or(1);
     let turns = others.chunks(at_once).map(<[String]>::to_vec);
-    Ok(turns.chain(alone).collect())
+    Ok(storage.into_iter().chain(turns).chain(alone).collect())
 }
 
 async fn whole(session: &Session, args: &MaintenanceArgs, name: &str, noted: &Noted) -> Result<()> {
@@ -283,6 +308,7 @@ async fn one(session: &Session, args: &MaintenanceArgs, name: &str, noted: &Note
                 deadline_ms: None,
                 on_stuck: args.on_stuck,
                 with_data: None,
+                ignore_ceph: Some(args.ignore_ceph),
             };
             let request = drain.request(name.to_owned());
             session.client.ask::<rpc::DrainHost>(request).await?;

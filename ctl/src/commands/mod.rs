@@ -3,6 +3,7 @@
 pub mod audit;
 pub mod backup;
 pub mod ca;
+pub mod ceph;
 pub mod cluster;
 pub mod controller;
 pub mod events;

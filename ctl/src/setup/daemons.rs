@@ -19,7 +19,7 @@ use crate::output::Output;
 use crate::wait::{Deadline, Wait, WaitStatus};
 
 /// A wait within the set-up. Ctrl-C ends the process, and the same command continues.
-fn wait_for(what: &str, sequel: &str, timeout: Duration, out: Output) -> Wait {
+pub fn wait_for(what: &str, sequel: &str, timeout: Duration, out: Output) -> Wait {
     Wait {
         sequel: sequel.to_owned(),
         interval: Duration::from_millis(200),
@@ -121,7 +121,7 @@ pub async fn entrust(client: &Client, ca: &ClusterCa, timeout: Duration, out: Ou
     wait.until(too_early, status).await.map(drop)
 }
 
-fn systemctl(words: &[&str]) -> Result<()> {
+pub fn systemctl(words: &[&str]) -> Result<()> {
     let ended = Command::new("systemctl").args(words).output();
     let ended = ended.map_err(|error| CliError::io("cannot run systemctl", &error))?;
     if ended.status.success() {

@@ -472,14 +472,14 @@ fn give_to(user: &User, path: &str) -> Result<()> {
     )))
 }
 
-fn make_dir(path: &str, mode: u32) -> Result<()> {
+pub fn make_dir(path: &str, mode: u32) -> Result<()> {
     fs::create_dir_all(path)
         .and_then(|()| fs::set_permissions(path, fs::Permissions::from_mode(mode)))
         .map_err(failed(path))
 }
 
 /// Replaces a file, in [`DIR`] unless its path is absolute.
-fn put(file: &str, mode: u32, content: &str) -> Result<()> {
+pub fn put(file: &str, mode: u32, content: &str) -> Result<()> {
     Ok(write_file(&Path::new(DIR).join(file), mode, content).map_err(ApiError::from)?)
 }
 
@@ -499,7 +499,7 @@ fn read<T: DeserializeOwned>(file: &str) -> Result<Option<T>> {
     }
 }
 
-fn failed(what: impl fmt::Display) -> impl FnOnce(io::Error) -> CliError {
+pub fn failed(what: impl fmt::Display) -> impl FnOnce(io::Error) -> CliError {
     move |error| CliError::io(what, &error)
 }
 

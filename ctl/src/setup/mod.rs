@@ -7,6 +7,7 @@
 //!
 //! After an interruption at any step the same command continues. They never change a configuration that is complete.
 
+pub mod ceph;
 mod daemon_files;
 mod daemons;
 mod files;

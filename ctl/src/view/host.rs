@@ -1,6 +1,6 @@
 //! Tables of hosts.
 
-use drover_views::{HostState, HostView, PoolView, VmmView};
+use drover_views::{HostCephView, HostState, HostView, PoolView, VmmView};
 
 use super::cell::{addresses, dash, joined};
 use crate::output::{Detailed, Tabular};
@@ -19,6 +19,18 @@ fn pool_line(pool: &PoolView) -> String {
         Some(false) => format!("{}, clones by copying", pool.line()),
         None => pool.line(),
     }
+}
+
+fn ceph_line(ceph: HostCephView) -> String {
+    let permit = if ceph.has_permit {
+        "; holds the maintenance permit"
+    } else {
+        ""
+    };
+    format!(
+        "OSDs: {}, monitors: {}, reserved memory: {} MiB{permit}",
+        ceph.osds, ceph.monitors, ceph.memory_mib
+    )
 }
 
 fn tsc_line(host: &HostView) -> String {
@@ -115,6 +127,10 @@ impl Detailed for HostView {
             fields.push(("drain", format!("{}{why}", drain.phase)));
             fields.extend(drain.vms.iter().map(|vm| ("", vm.line())));
             fields.extend(drain.data_obstacle.iter().map(|why| ("", why.line())));
+            fields.extend(drain.ceph_obstacle.iter().map(|why| ("", why.line())));
+            if drain.ignore_ceph && self.ceph.is_some() {
+                fields.push(("", "Ceph was not asked".to_owned()));
+            }
             fields.extend(
                 drain
                     .remaining_data
@@ -159,6 +175,7 @@ impl Detailed for HostView {
         }
         let labels = std::iter::once("pools").chain(std::iter::repeat(""));
         fields.extend(labels.zip(pools));
+        fields.extend(self.ceph.map(|ceph| ("ceph", ceph_line(ceph))));
         fields.extend(
             self.bridges
                 .iter()

@@ -3,6 +3,7 @@
 mod access;
 pub mod backup;
 mod cell;
+pub mod ceph;
 mod cluster;
 mod drain;
 mod event;
@@ -56,6 +57,7 @@ mod tests {
         check(&drover_views::FirewallPolicyView::from(
             v1::FirewallPolicy::default(),
         ));
+        check(&drover_views::CephDaemonView::from(v1::CephDaemon::default()));
         check(&MemberView::from(v1::Member::default()));
         check(&MigrationView::from(v1::Migration::default()));
         check(&NetworkView::from(v1::Network::default()));

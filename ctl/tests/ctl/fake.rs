@@ -103,6 +103,14 @@ pub struct State {
     pub forecast: Option<v1::MigrationForecast>,
     /// What a drain would do.
     pub drain_plan: v1::DrainPlan,
+    /// The status of Ceph.
+    pub ceph: v1::CephStatus,
+    /// The answer to each request to remove a disk of Ceph.
+    pub ceph_disk: Option<Result<v1::CephDaemon, ApiError>>,
+    /// Requests to remove a disk of Ceph.
+    pub disk_removals: Vec<v1::RemoveCephDiskRequest>,
+    /// `ignore_ceph` of each request to drain or remove a host.
+    pub ignore_ceph: Vec<bool>,
     /// What would balance the hosts.
     pub balance_plan: v1::BalancePlan,
     /// The load of VMs, and of hosts.
@@ -882,7 +890,8 @@ impl Controller for Service {
     }
 
     async fn drain_host(&self, request: Request<v1::DrainHostRequest>) -> Answer<v1::Host> {
-        let state = self.enter("drain_host", &request.into_inner().request_id)?;
+        let mut state = self.enter("drain_host", &request.get_ref().request_id)?;
+        state.ignore_ceph.push(request.get_ref().ignore_ceph);
         let host = state.hosts.first().cloned().expect("the test has a host");
         answer(state, host)
     }
@@ -943,7 +952,8 @@ impl Controller for Service {
     }
 
     async fn remove_host(&self, request: Request<v1::RemoveHostRequest>) -> Answer<v1::Host> {
-        let mut state = self.enter("remove_host", &request.into_inner().request_id)?;
+        let mut state = self.enter("remove_host", &request.get_ref().request_id)?;
+        state.ignore_ceph.push(request.get_ref().ignore_ceph);
         let host = state.hosts.remove(0);
         answer(state, host)
     }
@@ -1374,6 +1384,25 @@ impl Controller for Service {
 
     async fn remove_pool(&self, _: Request<v1::RemovePoolRequest>) -> Answer<v1::CephPool> {
         Err(tonic::Status::unimplemented("pools are tested in a real cluster"))
+    }
+
+    async fn get_ceph(&self, _: Request<v1::GetCephRequest>) -> Answer<v1::CephStatus> {
+        Ok(Response::new(self.enter("get_ceph", "")?.ceph.clone()))
+    }
+
+    async fn join_ceph(&self, _: Request<v1::JoinCephRequest>) -> Answer<v1::JoinCephResponse> {
+        Err(Status::unimplemented("real clusters test it"))
+    }
+
+    async fn remove_ceph_disk(&self, request: Request<v1::RemoveCephDiskRequest>) -> Answer<v1::CephDaemon> {
+        let mut state = self.enter("remove_ceph_disk", &request.get_ref().request_id)?;
+        state.disk_removals.push(request.into_inner());
+        let disk = state.ceph_disk.clone().expect("the test has a disk")?;
+        answer(state, disk)
+    }
+
+    async fn check_ceph_fencing(&self, _: Request<v1::CheckCephFencingRequest>) -> Answer<v1::HostChecks> {
+        Err(Status::unimplemented("real clusters test it"))
     }
 
     async fn delete_volume(&self, request: Request<v1::DeleteVolumeRequest>) -> Answer<v1::Volume> {

@@ -9,6 +9,7 @@ use std::task::{Context, Poll};
 use drover_proto::data_folder::{KEEPER, KEEPER_SOCKET, VMM_SOCKET, VMS};
 use drover_proto::v1::keeper_server::{Keeper, KeeperServer};
 use drover_proto::v1::{self, KeeperStatus, VmmInfo, VmmState, WatchInfoRequest, WitnessRef};
+use prost::Message;
 use serde_json::json;
 use tokio::net::UnixListener;
 use tokio_stream::wrappers::UnixListenerStream;
@@ -91,6 +92,15 @@ fn listen(folder: &Path, name: &str) -> UnixListenerStream {
 
 /// Runs the command on host1, whose only VM is vm1.
 fn keep_running(options: &str, vm1: VmmState, witnesses: Vec<WitnessRef>) -> Ended {
+    keep_running_with(&v1::HostDesired::default(), options, vm1, witnesses)
+}
+
+fn keep_running_with(
+    desired: &v1::HostDesired,
+    options: &str,
+    vm1: VmmState,
+    witnesses: Vec<WitnessRef>,
+) -> Ended {
     let dir = tempfile::tempdir().unwrap();
     let (config, data) = (dir.path().join("agent.json"), dir.path().join("data"));
     let text = json!({"name": "host1", "data_dir": "data", "controllers": []});
@@ -108,6 +118,7 @@ fn keep_running(options: &str, vm1: VmmState, witnesses: Vec<WitnessRef>) -> End
     runtime.spawn(keeper.serve_with_incoming(listen(&data.join(KEEPER), KEEPER_SOCKET)));
     let vmm = Server::builder().add_service(FakeVmm(vm1));
     runtime.spawn(vmm.serve_with_incoming(listen(&data.join(VMS).join("vm1/e1-start"), VMM_SOCKET)));
+    std::fs::write(data.join("desired.pb"), desired.encode_to_vec()).unwrap();
     let line = format!("host keep-running {options}");
     let mut command = ctl(&dir.path().join("missing.json"), &line);
     Ended::new(command.arg("--config").arg(&config).output().unwrap())
@@ -125,6 +136,18 @@ fn a_frozen_guest_resumes_only_after_a_confirmation() {
     assert_fails(&keep_running("", VmmState::Frozen, vec![]), 2, "add --yes");
     let confirmed = keep_running("--yes --json", VmmState::Frozen, vec![]);
     assert_eq!(confirmed.json()["kept_running"], json!(["vm1"]));
+}
+
+#[test]
+fn a_host_that_runs_ceph_warns_before_the_confirmation() {
+    for runs_ceph in [false, true] {
+        let desired = v1::HostDesired {
+            runs_ceph,
+            ..Default::default()
+        };
+        let said = keep_running_with(&desired, "", VmmState::Frozen, vec![]).stderr;
+        assert_eq!(said.contains("cannot help while Ceph"), runs_ceph, "{said}");
+    }
 }
 
 #[test]

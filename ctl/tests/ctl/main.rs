@@ -8,6 +8,8 @@ mod aliases;
 mod availability;
 mod backup;
 mod boot;
+mod ceph;
+mod ceph_maintenance;
 mod cluster;
 mod connect;
 mod console;

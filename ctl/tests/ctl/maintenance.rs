@@ -8,7 +8,7 @@ use crate::cluster::host;
 use crate::fake::{Ended, Fake, migration, vm};
 use crate::host::drained;
 
-fn maintenance_run(fake: &Fake, options: &str, exec: &str) -> Ended {
+pub fn maintenance_run(fake: &Fake, options: &str, exec: &str) -> Ended {
     let mut ctl = fake.ctl(&format!("maintenance run --settle 1ms {options} --exec"));
     ctl.arg(exec)
         .env("DROVER_DEV_DIR", fake.dir.path().join("state/dev"));
@@ -78,6 +78,7 @@ fn a_dry_run_shows_the_plan_says_that_its_times_are_assumed_and_drains_nothing()
         expected_ms: 2_300,
         no_spare: None,
         times_assumed: true,
+        ceph_obstacle: None,
         data: vec![v1::PlannedData {
             description: "snapshot nightly of db".into(),
             ..Default::default()

@@ -10,7 +10,7 @@
 //! `DROVER_SEEDED_BUG=<name>` enables one seeded bug; `cargo xtask test seeded-bugs` expects each to be caught.
 
 /// All seeded bugs.
-pub const SEEDED_BUGS: [&str; 43] = [
+pub const SEEDED_BUGS: [&str; 48] = [
     "no-final-dirty-pass",
     "resume-before-commit",
     "resume-on-lost-reply",
@@ -54,6 +54,11 @@ pub const SEEDED_BUGS: [&str; 43] = [
     "unnamed-run-extended",
     "grant-before-apply",
     "bmc-identity-ignored",
+    "ceph-permit-shared",
+    "ceph-single-yes",
+    "ceph-stays-safe",
+    "ceph-flag-forgotten",
+    "ceph-permit-kept",
 ];
 
 /// Whether the seeded bug `name` is enabled. Always `false` without the feature `chaos`.

@@ -34,7 +34,7 @@ view_enum! {
     DrainPhase from DrainPhase {
         /// VMs are being migrated away from the host.
         Moving = "moving",
-        /// The host has no VMs and is safe to reboot.
+        /// The host has no VMs. It is safe to reboot, unless it runs Ceph and the drain has `ignore_ceph`.
         Empty = "empty",
         /// The drain failed; migrated VMs stay on their new hosts.
         Failed = "failed",
@@ -83,6 +83,10 @@ pub struct DrainView {
     /// Human-readable list of the volumes and snapshots that were still on the host when the drain ended; null if there
     /// were none. The drain plan lists them individually.
     pub remaining_data: Option<String>,
+    /// Whether the drain ends without asking Ceph.
+    pub ignore_ceph: bool,
+    /// Reason why Ceph still needs the host; null if there is no known obstacle, or the drain has ended.
+    pub ceph_obstacle: Option<ReasonView>,
 }
 
 /// The result of a drain for one VM.
@@ -134,6 +138,8 @@ impl From<v1::Drain> for DrainView {
             with_data: drain.with_data,
             data_obstacle: ReasonView::from_proto(drain.data_obstacle.and_then(|noted| noted.reason)),
             remaining_data: some(drain.remaining_data),
+            ignore_ceph: drain.ignore_ceph,
+            ceph_obstacle: ReasonView::from_proto(drain.ceph_obstacle),
         }
     }
 }
@@ -154,6 +160,8 @@ pub struct DrainPlanView {
     /// Volumes and snapshots in pools that only this host has, except for the disks that move with a VM. They stay on
     /// the host unless the drain has `with_data`.
     pub data: Vec<PlannedDataView>,
+    /// Reason why the drain would wait for Ceph; null if there is no known obstacle.
+    pub ceph_obstacle: Option<ReasonView>,
 }
 
 /// A volume or a snapshot of a host that is to be drained.
@@ -225,6 +233,7 @@ impl From<v1::DrainPlan> for DrainPlanView {
             no_spare: ReasonView::from_proto(plan.no_spare),
             times_assumed: plan.times_assumed,
             data: plan.data.into_iter().map(PlannedDataView::from).collect(),
+            ceph_obstacle: ReasonView::from_proto(plan.ceph_obstacle),
         }
     }
 }

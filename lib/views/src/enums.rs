@@ -129,9 +129,9 @@ mod tests {
     use utoipa::{PartialSchema, ToSchema};
 
     use crate::{
-        BandwidthSource, CheckResult, Compression, DrainPhase, HostState, MemberRole, MigrationPhase,
-        NetworkKind, OnStuck, PlacementRuleKind, Priority, RestartPolicy, Role, SnapshotPhase,
-        UpgradeOutcome, VmState, VolumeState,
+        BandwidthSource, CephHealth, CephPhase, CheckResult, Compression, DrainPhase, HostState, MemberRole,
+        MigrationPhase, NetworkKind, OnStuck, PlacementRuleKind, Priority, RestartPolicy, Role,
+        SnapshotPhase, UpgradeOutcome, VmState, VolumeState,
     };
 
     fn schema<T: PartialSchema>() -> Value {
@@ -146,6 +146,8 @@ mod tests {
     #[test]
     fn released_words_do_not_change() {
         assert_words::<BandwidthSource>("receipts default");
+        assert_words::<CephHealth>("ok warning error unknown");
+        assert_words::<CephPhase>("joining ready leaving purging returning unspecified");
         assert_words::<CheckResult>("ok warning failed");
         assert_words::<Compression>("auto off lz4 zstd");
         assert_words::<DrainPhase>("moving empty failed aborted returning unspecified");

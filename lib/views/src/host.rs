@@ -5,6 +5,7 @@ use serde::Serialize;
 use utoipa::ToSchema;
 
 use crate::bmc::BmcIdentityView;
+use crate::ceph::HostCephView;
 use crate::drain::{CordonView, DrainView};
 use crate::enums::view_enum;
 use crate::link::lost_link_name;
@@ -38,7 +39,7 @@ pub struct HostView {
     pub cpus: u32,
     /// Number of vCPUs of the VMs on the host, including reservations for migrations.
     pub used_vcpus: u32,
-    /// Memory that the host offers to guests, in MiB.
+    /// Memory that the host offers to guests, in MiB. Excludes the memory that is reserved for Ceph.
     pub memory_mib: u64,
     /// Memory of the VMs on the host, including reservations for migrations, in MiB.
     pub used_memory_mib: u64,
@@ -75,6 +76,8 @@ pub struct HostView {
     pub pools: Vec<String>,
     /// Space and problems of the pools configured on the host; empty if unknown to the answering controller.
     pub pool_status: Vec<PoolView>,
+    /// Ceph daemons on the host; null if none are known.
+    pub ceph: Option<HostCephView>,
     /// Names of the networks of kind `bridge` that the host offers.
     pub networks: Vec<String>,
     /// IP address of the host's VXLAN tunnels; null if the host offers no networks of kind `vxlan`.
@@ -215,8 +218,8 @@ impl From<v1::Host> for HostView {
         let lost_link = lost_link_name(host.lost_link());
         let witnesses = host.terms.last().into_iter().flat_map(|terms| &terms.witnesses);
         let witnesses = witnesses.map(|witness| witness.name.clone()).collect();
+        let capacity = host.guest_capacity();
         let spec = host.spec.unwrap_or_default();
-        let capacity = spec.capacity.unwrap_or_default();
         Self {
             name: spec.name,
             state,
@@ -246,6 +249,7 @@ impl From<v1::Host> for HostView {
             images: spec.images.into_iter().map(HostImageView::from).collect(),
             pools: spec.pools,
             pool_status: host.pools.into_iter().map(PoolView::from).collect(),
+            ceph: host.ceph.map(HostCephView::from),
             networks: spec.networks,
             vxlan: some(spec.vxlan),
             networking: some(spec.networking),

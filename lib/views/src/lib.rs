@@ -8,6 +8,7 @@ mod availability;
 mod backup;
 mod bmc;
 mod boot;
+mod ceph;
 mod ceph_pool;
 mod cluster;
 mod crash;
@@ -60,6 +61,10 @@ pub use backup::{
 };
 pub use bmc::{BmcIdentity, BmcIdentityView};
 pub use boot::{BootDevice, BootMode};
+pub use ceph::{
+    CephClusterView, CephDaemonView, CephHealth, CephPermitView, CephPhase, CephProblemView, CephView,
+    HostCephView,
+};
 pub use ceph_pool::CephPoolView;
 pub use cluster::{
     ClusterShutdownView, ClusterView, FeatureLevelView, MemberRole, MemberView, PolicyView, SettingsView,

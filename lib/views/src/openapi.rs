@@ -23,7 +23,7 @@ mod tests {
     use utoipa::openapi::{ComponentsBuilder, OpenApiBuilder};
 
     use super::*;
-    use crate::{ClusterView, HostView, MigrationView, VmView};
+    use crate::{CephDaemonView, ClusterView, HostView, MigrationView, VmView};
 
     fn check<T: ToSchema + Serialize>(view: &T) {
         let components = ComponentsBuilder::new().schema_from::<T>().build();
@@ -41,6 +41,7 @@ mod tests {
 
     #[test]
     fn a_schema_requires_all_keys_that_the_json_has_even_where_nothing_is_known() {
+        check(&CephDaemonView::from(v1::CephDaemon::default()));
         check(&ClusterView::from(v1::Cluster::default()));
         check(&HostView::from(v1::Host::default()));
         check(&MigrationView::from(v1::Migration::default()));

@@ -24,7 +24,7 @@ pub struct PoolView {
     pub free_bytes: u64,
     /// Whether the host can clone data in the pool instantly, by reflinks or RBD clones; null if unknown.
     pub clones_instantly: Option<bool>,
-    /// Reason why the host does not offer the pool, with a remedy; null if the host offers it.
+    /// Reason why the host cannot use the pool, with a remedy; null if it can.
     pub problem: Option<String>,
 }
 
@@ -44,7 +44,7 @@ impl PoolView {
     /// Its space or its problem, for people.
     pub fn line(&self) -> String {
         match &self.problem {
-            Some(problem) => format!("{}: not offered: {problem}", self.name),
+            Some(problem) => format!("{}: not usable: {problem}", self.name),
             None => format!("{}: {}", self.name, self.space()),
         }
     }

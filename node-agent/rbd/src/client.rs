@@ -6,6 +6,7 @@ mod directory;
 mod holes;
 mod layers;
 mod layout;
+mod monitors;
 mod removal;
 mod rename;
 mod snapshots;
@@ -14,7 +15,6 @@ mod tracking;
 mod transfer;
 
 use std::ffi::{CStr, CString, c_char, c_int, c_void};
-use std::fs::File;
 use std::io::{self, ErrorKind};
 use std::ops::Range;
 use std::ptr::{null, null_mut};
@@ -26,6 +26,7 @@ use tracing::info;
 
 pub use self::holes::Holes;
 pub use self::layout::Layout;
+pub use self::monitors::{Key, Monitors, Reply};
 pub use self::snapshots::Reader;
 pub(crate) use self::space::is_full;
 pub(crate) use self::transfer::Transfer;
@@ -33,8 +34,6 @@ use crate::library::{ConfigOption, Functions, Handle, Watcher, functions};
 
 /// How long a fenced client stays blocklisted. Must exceed the longest time for which a host could be paused.
 const BLOCKLIST_DURATION: Duration = Duration::from_secs(10 * 365 * 24 * 3600);
-/// Monitor connection timeout, in seconds. Shorter than the VMM's handshake timeout, so that the VMM learns the reason.
-const CONNECT_TIMEOUT_S: &str = "4";
 /// Layering, exclusive lock, object map, fast diff and deep flatten. Fencing needs the lock, whatever the site's default is.
 const FEATURES: u64 = 0x3d;
 /// `RBD_LOCK_MODE_EXCLUSIVE`: the lock is not handed to another client that asks for it.
@@ -67,14 +66,24 @@ fn check(result: impl TryInto<i64>) -> io::Result<usize> {
     usize::try_from(result).map_err(|_| io::Error::from_raw_os_error(errno()))
 }
 
+/// Replaces the message of `error`. Keeps only the kind `TimedOut`, because callers would take `NotFound` for a missing image.
+fn explained(error: &io::Error, message: String) -> io::Error {
+    match error.kind() {
+        ErrorKind::TimedOut => io::Error::new(ErrorKind::TimedOut, message),
+        _ => io::Error::other(message),
+    }
+}
+
 /// A connection to one pool.
 pub struct Pool {
     ceph: &'static Functions,
-    cluster: Handle,
+    monitors: Monitors,
     io: Handle,
     settings: Settings,
     layout: Layout,
     timeout: Option<Duration>,
+    /// How long the clients that this one fences stay blocklisted.
+    pub(crate) blocklist_duration: Duration,
 }
 
 // SAFETY: librados allows concurrent calls with one cluster and one I/O context.
@@ -82,10 +91,10 @@ unsafe impl Sync for Pool {}
 
 impl Pool {
     /// Connects. A disk's writer passes no `timeout`, and its later calls wait for Ceph indefinitely. Image management
-    /// passes a timeout.
+    /// passes a timeout, which may be zero for no limit.
     ///
     /// # Errors
-    /// Each error states the problem and its remedy.
+    /// Each error states the problem and its remedy. The kind is `TimedOut` if Ceph has not answered.
     pub fn connect(settings: &Settings, timeout: Option<Duration>) -> io::Result<Self> {
         Self::connect_in(settings, &Layout::default(), timeout)
     }
@@ -97,10 +106,12 @@ impl Pool {
 
     /// Opens a second connection to the pool, configured to be able to break locks.
     pub(crate) fn connect_for_fencing(&self) -> io::Result<Self> {
-        Self::connect_with(&self.settings, &self.layout, self.timeout, true)
+        let mut pool = Self::connect_with(&self.settings, &self.layout, self.timeout, true)?;
+        pool.blocklist_duration = self.blocklist_duration;
+        Ok(pool)
     }
 
-    fn connect_with(
+    pub(crate) fn connect_with(
         settings: &Settings,
         layout: &Layout,
         timeout: Option<Duration>,
@@ -113,50 +124,26 @@ impl Pool {
             rbd_pool,
         } = settings;
         let ceph = functions()?;
-        for path in [conf, keyring] {
-            File::open(path).map_err(|error| {
-                io::Error::other(format!(
-                    "{path}: {error}; the agent's user must be able to read it"
-                ))
-            })?;
-        }
+        let (key, limit) = (Key::File(keyring), timeout.unwrap_or_default());
+        let configure = |monitors: &Monitors| Self::configure(monitors, layout, fences);
         let mut pool = Self {
             ceph,
-            cluster: null_mut(),
+            monitors: Monitors::connect_with(conf, user, key, limit, configure)?,
             io: null_mut(),
             settings: settings.clone(),
             layout: layout.clone(),
             timeout,
+            blocklist_duration: BLOCKLIST_DURATION,
         };
-        let (name, conf_path) = (CString::new(format!("client.{user}"))?, CString::new(&**conf)?);
-        // SAFETY: the strings are terminated, and the handle is used only after it was created.
-        unsafe {
-            check((ceph.rados_create2)(
-                &mut pool.cluster,
-                c"ceph".as_ptr(),
-                name.as_ptr(),
-                0,
-            ))?;
-            check((ceph.rados_conf_read_file)(pool.cluster, conf_path.as_ptr()))
-                .map_err(|error| io::Error::other(format!("{conf} is no Ceph configuration: {error}")))?;
-        }
-        pool.configure(fences)?;
-        // SAFETY: the handle is valid.
-        check(unsafe { (ceph.rados_connect)(pool.cluster) }).map_err(|error| {
-            io::Error::other(match error.kind() {
-                ErrorKind::TimedOut => {
-                    format!("Ceph is unreachable; check the monitors in {conf} and the network")
-                }
-                _ => format!(
-                    "cannot log in to Ceph: {error}; check {conf}, and the key of client.{user} in {keyring}"
-                ),
-            })
-        })?;
         let name = CString::new(&**rbd_pool)?;
         // SAFETY: the handle is connected, and the string is terminated.
-        check(unsafe { (ceph.rados_ioctx_create)(pool.cluster, name.as_ptr(), &mut pool.io) }).map_err(
-            |error| io::Error::other(format!("Ceph pool {rbd_pool}: {error}; see `ceph osd pool ls`")),
-        )?;
+        check(unsafe { (ceph.rados_ioctx_create)(pool.monitors.cluster, name.as_ptr(), &mut pool.io) })
+            .map_err(|error| {
+                explained(
+                    &error,
+                    format!("Ceph pool {rbd_pool}: {error}; see `ceph osd pool ls`"),
+                )
+            })?;
         pool.prepare(pool.io)?;
         Ok(pool)
     }
@@ -173,14 +160,12 @@ impl Pool {
         Ok(())
     }
 
-    fn configure(&self, fences: bool) -> io::Result<()> {
-        let timeout = self.timeout.map_or(0, |timeout| timeout.as_secs()).to_string();
+    fn configure(monitors: &Monitors, layout: &Layout, fences: bool) -> io::Result<()> {
         // librbd breaks a lost client's lock on demand, even on a clone's parent, and by default blocklists the client
         // for only an hour. So set a long expiry. Ceph 16 then fails to break the lock instead, which is also safe.
         let blocklist_seconds = if fences { 0 } else { BLOCKLIST_DURATION.as_secs() }.to_string();
         let options = [
-            ("keyring", self.settings.keyring.as_str()),
-            ("rbd_blocklist_expire_seconds", &blocklist_seconds),
+            ("rbd_blocklist_expire_seconds", blocklist_seconds.as_str()),
             // With clone format 2, a snapshot can be removed while it has clones, and is freed with its last clone.
             ("rbd_default_clone_format", "2"),
             ("rbd_move_to_trash_on_remove", "false"),
@@ -202,24 +187,10 @@ impl Pool {
             ),
             // An operation forwarded to the lock's owner is resent after this time, in case the owner has exited.
             ("rbd_request_timed_out_seconds", "5"),
-            ("client_mount_timeout", CONNECT_TIMEOUT_S),
-            ("rados_mon_op_timeout", &timeout),
-            ("rados_osd_op_timeout", &timeout),
-            // Disable logging, because Ceph's messages about a malformed keyring quote its content.
-            ("log_file", ""),
-            ("log_to_stderr", "false"),
-            ("err_to_stderr", "false"),
-            ("admin_socket", ""),
         ];
-        let data_pool = Some(self.layout.data_pool.as_str()).filter(|name| !name.is_empty());
+        let data_pool = Some(layout.data_pool.as_str()).filter(|name| !name.is_empty());
         let data_pool = data_pool.map(|name| (layout::DATA_POOL_OPTION, name));
-        for (option, value) in options.into_iter().chain(data_pool) {
-            let (name, value) = (CString::new(option)?, CString::new(value)?);
-            // SAFETY: the handle is valid, and the strings are terminated.
-            check(unsafe { (self.ceph.rados_conf_set)(self.cluster, name.as_ptr(), value.as_ptr()) })
-                .map_err(|error| io::Error::other(format!("Ceph's option {option}: {error}")))?;
-        }
-        Ok(())
+        monitors.set_options(options.into_iter().chain(data_pool))
     }
 
     /// Fences the image's lock owner if it is disconnected. If that client still serves a VM, the VMM reconnects.
@@ -240,7 +211,7 @@ impl Pool {
         });
         self.command(&command)?;
         // SAFETY: the handle is valid.
-        check(unsafe { (self.ceph.rados_wait_for_latest_osdmap)(self.cluster) }).map(drop)
+        check(unsafe { (self.ceph.rados_wait_for_latest_osdmap)(self.monitors.cluster) }).map(drop)
     }
 
     /// The value of an object; `None` if it does not exist.
@@ -335,14 +306,9 @@ fn unless_missing(result: io::Result<usize>) -> io::Result<()> {
 
 impl Drop for Pool {
     fn drop(&mut self) {
-        // SAFETY: each handle is released once, and no image is open: images borrow the pool.
-        unsafe {
-            if !self.io.is_null() {
-                (self.ceph.rados_ioctx_destroy)(self.io);
-            }
-            if !self.cluster.is_null() {
-                (self.ceph.rados_shutdown)(self.cluster);
-            }
+        if !self.io.is_null() {
+            // SAFETY: the handle is released once, and no image is open: images borrow the pool.
+            unsafe { (self.ceph.rados_ioctx_destroy)(self.io) };
         }
     }
 }
@@ -444,7 +410,7 @@ impl Image<'_> {
     }
 
     /// Fails if the settings of the Ceph pool or of the image turn a cache or copy-on-read on again.
-    pub(crate) fn check_options(&self) -> io::Result<()> {
+    pub fn check_options(&self) -> io::Result<()> {
         let ceph = self.pool.ceph;
         let options = list_options(
             self.handle,
@@ -539,10 +505,12 @@ impl Image<'_> {
     pub(crate) fn fence(&self, name: &str, owner: &str) -> io::Result<()> {
         info!(image = name, owner, "fencing the previous writer");
         if !seeded_bug("no-blocklist") {
-            self.pool.blocklist(owner, BLOCKLIST_DURATION).map_err(|error| {
-                io::Error::other(format!(
-                    "cannot blocklist {owner}: {error}; the Ceph user needs mon 'profile rbd'"
-                ))
+            let duration = self.pool.blocklist_duration;
+            self.pool.blocklist(owner, duration).map_err(|error| {
+                explained(
+                    &error,
+                    format!("cannot blocklist {owner}: {error}; the Ceph user needs mon 'profile rbd'"),
+                )
             })?;
         }
         self.break_lock(owner)

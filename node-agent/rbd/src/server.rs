@@ -9,6 +9,8 @@
 //!
 //! The process exits without a reply if its connection closes or its lock is in doubt. The VMM then reconnects, and its
 //! token decides whether the next process fences this one or the run ends.
+//!
+//! A VMM fails if its first handshake takes long, but waits for any request. So the handshake does not wait for a stalled Ceph.
 
 use std::io::{self, BufReader, IoSlice, Read, Write};
 use std::net::Shutdown;
@@ -27,7 +29,7 @@ use nix::errno::Errno;
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 use tracing::warn;
 
-use crate::client::{Layout, Pool, Settings, Transfer, is_full};
+use crate::client::{Image, Layout, Pool, Settings, Transfer, is_full};
 use crate::disk::Disk;
 use crate::flattening;
 
@@ -43,6 +45,8 @@ const OPTION_BYTES_MAX: u32 = 4096;
 const EXPORT_BYTES: u64 = (64 << 40) + (64 << 10);
 /// How long the process may try to release its lock after the VMM has gone.
 const EXIT_TIMEOUT: Duration = Duration::from_secs(3);
+/// How long the handshake waits for the image to open. A VMM allows 5 s, which include the start of this process.
+const OPEN_TIMEOUT: Duration = Duration::from_secs(3);
 /// Pause before a VMM without [`HOLDS_WRITES`] is made to retry a write to a full pool.
 const FULL_RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
@@ -145,6 +149,40 @@ fn reply_to_option(mut stream: &UnixStream, kind: u32, data: &[u8]) -> io::Resul
     let data = &data[..data.len().min(OPTION_BYTES_MAX as usize)];
     let numbers = [OPT_GO, kind, data.len() as u32].map(u32::to_be_bytes).concat();
     stream.write_all(&[&OPTION_REPLY.to_be_bytes(), &numbers[..], data].concat())
+}
+
+/// Ends the handshake with the outcome of opening the image. Accepts the export if there is none within `limit`.
+fn end_handshake(
+    stream: &UnixStream,
+    writable: bool,
+    opened: &Receiver<Result<(), String>>,
+    limit: Duration,
+) -> io::Result<()> {
+    if let Ok(Err(why)) = opened.recv_timeout(limit) {
+        return reply_to_option(stream, REP_ERR_PLATFORM, why.as_bytes());
+    }
+    let flags = EXPORT_FLAGS | if writable { 0 } else { FLAG_READ_ONLY };
+    let info = [&[0, 0], &EXPORT_BYTES.to_be_bytes()[..], &flags.to_be_bytes()].concat();
+    reply_to_option(stream, REP_INFO, &info)?;
+    reply_to_option(stream, REP_ACK, &[])
+}
+
+/// Connects, stores the connection in `pool`, and opens the image. Waits for Ceph without a limit.
+fn open_image<'a>(
+    pool: &'a mut Option<Pool>,
+    (settings, layout): (&Settings, &Layout),
+    name: &str,
+    writable: bool,
+) -> io::Result<Image<'a>> {
+    let connected = loop {
+        match Pool::connect_in(settings, layout, None) {
+            Err(error) if error.kind() == io::ErrorKind::TimedOut => {}
+            connected => break connected?,
+        }
+    };
+    let missing = || io::Error::other(format!("the RBD image {name} does not exist"));
+    let image = pool.insert(connected).open(name, writable)?.ok_or_else(missing)?;
+    image.check_options().map(|()| image)
 }
 
 /// The connection, shared with librbd's threads.
@@ -336,6 +374,13 @@ fn await_socket(stream: &UnixStream, events: PollFlags) {
     while poll(&mut socket, PollTimeout::NONE) == Err(Errno::EINTR) {}
 }
 
+fn has_hung_up(stream: &UnixStream) -> bool {
+    poll(
+        &mut [PollFd::new(stream.as_fd(), PollFlags::empty())],
+        PollTimeout::ZERO,
+    ) == Ok(1)
+}
+
 /// Ends the process soon after the connection is closed, even if it waits for Ceph.
 #[allow(unsafe_code)]
 fn exit_after_hangup(stream: &UnixStream, removing: &Mutex<()>) {
@@ -367,22 +412,20 @@ pub fn serve_in(
     let awaited = removing.clone();
     thread::Builder::new().spawn(move || exit_after_hangup(&watched, &awaited))?;
     begin_handshake(stream)?;
-    let refuse = |error: io::Error| {
-        // The VMM may have disconnected by now.
-        let _ = reply_to_option(stream, REP_ERR_PLATFORM, error.to_string().as_bytes());
-        error
-    };
-    let pool = Pool::connect_in(settings, layout, None).map_err(refuse)?;
-    let missing = || io::Error::other(format!("the RBD image {name} does not exist"));
-    let image = pool
-        .open(name, writable)
-        .and_then(|image| image.ok_or_else(missing))
-        .and_then(|image| image.check_options().map(|()| image));
-    let disk = Disk::new(image.map_err(refuse)?, name);
-    let flags = EXPORT_FLAGS | if writable { 0 } else { FLAG_READ_ONLY };
-    let info = [&[0, 0], &EXPORT_BYTES.to_be_bytes()[..], &flags.to_be_bytes()].concat();
-    reply_to_option(stream, REP_INFO, &info)?;
-    reply_to_option(stream, REP_ACK, &[])?;
+    let ((outcome, opened), answered) = (channel(), stream.try_clone()?);
+    let handshake =
+        thread::Builder::new().spawn(move || end_handshake(&answered, writable, &opened, OPEN_TIMEOUT))?;
+    let mut pool = None;
+    let image = open_image(&mut pool, (settings, layout), name, writable);
+    // If the handshake has ended already, the VMM learns of an error on its next connection.
+    let _ = outcome.send(image.as_ref().map(|_| ()).map_err(|error| error.to_string()));
+    let ended = handshake.join().expect("the handshake does not panic");
+    let disk = Disk::new(image?, name);
+    ended?;
+    // A queued request to acquire the disk would displace the process to which the VMM has reconnected.
+    if has_hung_up(stream) {
+        return Ok(());
+    }
     let server = Server {
         disk,
         writable,
@@ -417,6 +460,25 @@ mod tests {
         let head = [&REQUEST.to_be_bytes()[..], &[0; 2], &kind.to_be_bytes(), &[7; 8]].concat();
         let bytes = [&head[..], &at.to_be_bytes(), &len.to_be_bytes(), &[1; 512]].concat();
         Request::read(&mut &bytes[..])
+    }
+
+    #[test]
+    fn the_handshake_reports_an_error_but_does_not_wait_for_ceph() {
+        for (sent, expected) in [
+            (Some(Ok(())), REP_INFO),
+            (Some(Err("wrong key".to_owned())), REP_ERR_PLATFORM),
+            (None, REP_INFO),
+        ] {
+            let ((mut vmm, served), (outcome, opened)) = (UnixStream::pair().unwrap(), channel());
+            if let Some(sent) = sent {
+                outcome.send(sent).unwrap();
+            }
+            end_handshake(&served, true, &opened, Duration::ZERO).unwrap();
+            assert_eq!(take::<16>(&mut vmm).unwrap()[12..], expected.to_be_bytes());
+            assert!(!has_hung_up(&served));
+            drop(vmm);
+            assert!(has_hung_up(&served));
+        }
     }
 
     #[test]

@@ -62,6 +62,7 @@ pub async fn heartbeat(context: Arc<Context>) {
                 context
                     .keeper
                     .take_offer(&context.controllers, lineage, &mut answer);
+                context.storage.note_shared_stalls(&answer.shared_stalls);
                 let grants = Grants::new(sent_ns, answer);
                 let remaining_ns = grants.deadline_ns.saturating_sub(boottime_ns());
                 context.networks.renew_lease(Duration::from_nanos(remaining_ns));
@@ -155,7 +156,7 @@ pub async fn register(context: Arc<Context>, mut spec: HostSpec) {
 fn pool_problems(pools: Vec<PoolStatus>) -> Result<(), ApiError> {
     let problems: Vec<_> = pools
         .into_iter()
-        .filter(|pool| !pool.problem.is_empty())
+        .filter(|pool| !pool.problem.is_empty() && !pool.stalled)
         .map(|pool| format!("pool {} is not offered: {}", pool.name, pool.problem))
         .collect();
     if problems.is_empty() {

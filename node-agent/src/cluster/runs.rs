@@ -9,6 +9,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use drover_proto::data_folder::DESIRED_FILE;
 use drover_proto::v1::job::Work;
 use drover_proto::v1::{
     HostDesired, HostRuns, PoolVolume, VmDesired, VmRef, VmRole, VmRun, VmmInfo, VmmState, Volume,
@@ -20,7 +21,6 @@ use tokio::time::{Instant, timeout_at};
 use tracing::warn;
 
 use crate::context::Context;
-use crate::host::store::DESIRED_FILE;
 use crate::util::clock::boottime_ns;
 use crate::vmm::handle::{VMM_CALL_TIMEOUT, VmmHandle, with_timeout};
 use crate::vmm::id::VmmId;
@@ -47,6 +47,10 @@ pub fn remember_desired(context: &Context, mut desired: HostDesired) -> io::Resu
     desired
         .jobs
         .retain(|job| !matches!(job.work, Some(Work::Backup(_))));
+    // Ceph's key is stored only in its keyring.
+    if let Some(client) = &mut desired.ceph {
+        client.key.clear();
+    }
     if *remembered == desired {
         return Ok(());
     }

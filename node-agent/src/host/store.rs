@@ -3,6 +3,8 @@
 //! ```text
 //! data/agent.lock                     held by the agent that uses this folder
 //! data/backups/                       a scratch folder for each running backup job
+//! data/ceph/                          the client configuration and the keyring of the managed Ceph
+//! data/ceph_pools                     the Ceph pools that were offered; they stay offered if Ceph is silent after a restart
 //! data/health                         written regularly, to check the folder
 //! data/vms/<vm>/highest_epoch         durable; raised before anything is started for an epoch
 //! data/vms/<vm>/e<epoch>-<start|migration>/
@@ -56,8 +58,6 @@ const GRANTED: &str = "granted";
 const RESTORED: &str = "restored";
 /// Marks a VMM whose guest the host has asked to shut down, without the controllers.
 const HOST_LEFT: &str = "host_left";
-/// Name of the file in the data folder that stores the newest desired state.
-pub(crate) const DESIRED_FILE: &str = "desired.pb";
 
 /// An error of the agent's data folder.
 #[derive(Debug, thiserror::Error)]

@@ -25,7 +25,8 @@ use super::parts::Part;
 use super::pools::{Pool, PoolMonitor};
 use super::tracking::{self, RecordStore};
 use super::volumes::{self, Files};
-use super::{MayContinue, Observer, Storage, bases, sizes};
+use super::{MayContinue, Observer, Storage, bases, sizes, stalls};
+use crate::ceph::calls;
 use crate::config::Config;
 pub(crate) use crate::host::background::blocking;
 use crate::host::file_watch::{FileWatch, POLL_INTERVAL};
@@ -42,6 +43,8 @@ use crate::vmm::id::VmmId;
 
 /// Timeout of an image scan. The images may be on a hung pool, and the host must still report that pool's loss.
 const IMAGES_SCAN_TIMEOUT: Duration = Duration::from_secs(10);
+/// How long a call to Ceph waits for new client files. The deadline of a change allows for this.
+const CLIENT_FILES_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Storage in the configured folders and Ceph pools.
 pub struct LinuxStorage {
@@ -51,7 +54,7 @@ pub struct LinuxStorage {
     ceph: CephPools,
     /// The local files of snapshots on Ceph that must be kept.
     staged: watch::Sender<staging::InUse>,
-    /// Tasks that accept connections for served disks, and remove unused staged files and bases.
+    /// Tasks that accept connections for served disks, write Ceph's client files, and remove unused staged files and bases.
     tasks: JoinSet<()>,
     images: Arc<Mutex<(Images, ErrorLogger)>>,
     digests: Arc<Digests>,
@@ -108,6 +111,9 @@ impl LinuxStorage {
         }
         self.tasks
             .spawn(staging::clean(self.config.clone(), self.staged.subscribe()));
+        self.tasks.spawn(self.ceph.remember_offers(&self.config.data_dir));
+        let files = self.ceph.client_files.clone();
+        self.tasks.spawn(files.keep_written(self.config.data_dir.clone()));
         for (name, folder) in &self.config.pools {
             let pool = Pool::new(&self.config.cluster_id, name, folder);
             let clean = bases::clean(pool, self.config.name.clone(), self.digests.clone());
@@ -154,11 +160,7 @@ impl LinuxStorage {
     fn offered(&self) -> Vec<String> {
         let statuses = self.ceph.statuses().into_iter();
         let mut names = self.pools.offered();
-        names.extend(
-            statuses
-                .filter(|pool| pool.problem.is_empty())
-                .map(|pool| pool.name),
-        );
+        names.extend(statuses.filter(stalls::is_offered).map(|pool| pool.name));
         names.sort_unstable();
         names
     }
@@ -259,6 +261,19 @@ impl Storage for LinuxStorage {
         }
     }
 
+    fn set_ceph_client(&self, client: Option<&v1::CephClient>) {
+        if let Some(client) = client {
+            self.ceph.client_files.set(client);
+        }
+    }
+
+    async fn call_ceph(&self, request: v1::CallCephRequest) -> Result<v1::CallCephResponse, ApiError> {
+        let files = &self.ceph.client_files;
+        files.wait_until_written(CLIENT_FILES_TIMEOUT).await;
+        let pool = self.ceph.get(&request.pool).map(CephPool::into_access);
+        calls::execute(&self.config.data_dir, pool, request).await
+    }
+
     fn set_ceph_pools(&self, pools: &[v1::CephPool]) {
         // A folder pool of the same name takes precedence, because it may already hold volumes.
         let pools = pools
@@ -266,6 +281,10 @@ impl Storage for LinuxStorage {
             .filter(|pool| !self.config.pools.contains_key(&pool.name));
         self.ceph
             .set(pools.map(|pool| CephPool::new(&self.config.cluster_id, pool)));
+    }
+
+    fn note_shared_stalls(&self, pools: &[String]) {
+        self.ceph.note_shared_stalls(pools);
     }
 
     fn keep_files_for(&self, desired: Option<&HostDesired>) {
@@ -402,6 +421,8 @@ impl Storage for LinuxStorage {
     }
 
     async fn open_part(&self, part: &Part) -> Result<Option<Box<dyn Content>>, ApiError> {
+        // Reads have no time limit, so each retry of a remote caller would leave a thread behind.
+        self.ceph.check_answers(part.pool())?;
         let (pool, config, part) = (self.backend_of_part(part)?, self.config.clone(), part.clone());
         blocking(move || pool.open_part(&config, &part)).await
     }
@@ -459,7 +480,9 @@ impl Storage for LinuxStorage {
     }
 
     async fn open_content(&self, content: &VolumeContent) -> Result<Option<Box<dyn Content>>, ApiError> {
-        let pool = self.backend_of(&content.volume.clone().unwrap_or_default())?;
+        let volume = content.volume.clone().unwrap_or_default();
+        self.ceph.check_answers(&volume.pool)?;
+        let pool = self.backend_of(&volume)?;
         let (config, content) = (self.config.clone(), content.clone());
         blocking(move || pool.open_content(&config, &content)).await
     }

@@ -17,19 +17,20 @@ pub mod pools;
 pub mod qcow2_export;
 pub mod sizes;
 pub mod snapshots;
+pub(crate) mod stalls;
 pub mod tracking;
 pub mod volumes;
 
 use std::io;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use drover_backup_protocol::tracking::{BackupInstant, ChangedBlocks, Record};
 use drover_proto::ApiError;
 use drover_proto::v1::{
-    BackupJob, BackupJobResult, ForeignImage, HostDesired, HostSpec, ImportImageRequest, PoolStatus,
-    PoolVolume, PrepareAdoptionRequest, ProbeBackupStoreRequest, Removal, Snapshot, SnapshotCopy,
-    SnapshotProgress, StoreFinding, Volume, VolumeContent,
+    BackupJob, BackupJobResult, CallCephRequest, CallCephResponse, CephClient, ForeignImage, HostDesired,
+    HostSpec, ImportImageRequest, PoolStatus, PoolVolume, PrepareAdoptionRequest, ProbeBackupStoreRequest,
+    Removal, Snapshot, SnapshotCopy, SnapshotProgress, StoreFinding, Volume, VolumeContent,
 };
 use tokio::sync::mpsc;
 use tokio::time::Instant;
@@ -38,6 +39,7 @@ use self::content::Content;
 use self::partial::Partial;
 use self::parts::Part;
 use self::volumes::Files;
+use crate::ceph::client_files::all_pools;
 use crate::vmm::handle::VmmHandle;
 use crate::vmm::id::VmmId;
 
@@ -46,6 +48,13 @@ pub type MayContinue = Arc<dyn Fn(u64) -> bool + Send + Sync>;
 
 /// Gets the progress of a backup job at short intervals, and returns false to cancel the job.
 pub type Observer<'a> = &'a (dyn Fn(SnapshotProgress) -> bool + Sync);
+
+/// Passes the Ceph settings of the desired state to `storage`.
+pub(crate) fn configure_ceph(storage: &dyn Storage, desired: &HostDesired, data_dir: &Path) {
+    // The client comes first, so that the check of a new pool waits for its files.
+    storage.set_ceph_client(desired.ceph.as_ref());
+    storage.set_ceph_pools(&all_pools(desired, data_dir));
+}
 
 /// The pools with their volumes and snapshots, and the images.
 #[tonic::async_trait]
@@ -56,8 +65,20 @@ pub trait Storage: Send + Sync {
     /// Waits until [`Storage::describe`] would change `spec`.
     async fn wait_for_change(&self, spec: &HostSpec);
 
+    /// Sets how this host reaches the managed Ceph. `None` keeps the last settings, and an empty key keeps the last key.
+    fn set_ceph_client(&self, _client: Option<&CephClient>) {}
+
+    /// Executes `Agent.CallCeph`. The caller checks the action and the boot, limits the time, and adds the host's clock.
+    async fn call_ceph(&self, _request: CallCephRequest) -> Result<CallCephResponse, ApiError> {
+        let message = "this storage cannot use Ceph";
+        Err(ApiError::new(drover_proto::Code::CephUnavailable, message))
+    }
+
     /// Sets the cluster's pools on Ceph. Storage that cannot use Ceph ignores them.
     fn set_ceph_pools(&self, _pools: &[drover_proto::v1::CephPool]) {}
+
+    /// Gets `HeartbeatResponse.shared_stalls` of each answered heartbeat. Other stalled pools are withdrawn after a while.
+    fn note_shared_stalls(&self, _pools: &[String]) {}
 
     /// Sets the desired state whose snapshots and restores may still need temporary files; `None`: unknown.
     fn keep_files_for(&self, _desired: Option<&HostDesired>) {}

@@ -18,6 +18,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use drover_proto::Code;
 use drover_proto::v1::{HostDesired, Reason, VmmInfo};
 use tokio::sync::{mpsc, watch};
 use tokio::task::JoinSet;
@@ -32,6 +33,7 @@ use crate::network::plan::Nic;
 use crate::reconcile::action::Action;
 use crate::reconcile::observed::{HotplugStatus, Observed, ObservedVmm, ProcessState, VmmStatus};
 use crate::reconcile::reconcile;
+use crate::storage::configure_ceph;
 use crate::supervisor::events::{Effect, Event, VmmEvent};
 use crate::vmm::handle::VmmHandle;
 use crate::vmm::id::VmmId;
@@ -198,7 +200,7 @@ impl Supervisor {
                 );
                 self.context.networks.set_desired(&desired);
                 connections::set_desired(&self.context, &desired.vms);
-                self.context.storage.set_ceph_pools(&desired.all_ceph_pools());
+                configure_ceph(&*self.context.storage, &desired, &self.context.config.data_dir);
                 if let Err(error) = runs::remember_desired(&self.context, desired.clone()) {
                     tracing::warn!(%error, "cannot store the desired state");
                 }
@@ -299,7 +301,10 @@ impl Supervisor {
         let Some(record) = self.vmms.get_mut(&id) else {
             return;
         };
-        record.hotplug.failed.insert(name.clone(), reason);
+        // A disk that waits for Ceph has not failed. It still pauses, so that the VM's other actions get their turn.
+        if reason.code != Code::PoolStalled.as_str() {
+            record.hotplug.failed.insert(name.clone(), reason);
+        }
         record.hotplug.backing_off.insert(name.clone());
         let last = record.backoff.get(&name).copied();
         let backoff = last.map_or(BACKOFF_MIN, |last| (last * 2).min(BACKOFF_MAX));
@@ -406,6 +411,10 @@ impl Supervisor {
         self.tasks.spawn(async move {
             let effect = match execute(&context, vmm.as_deref(), &action, kill).await {
                 Ok(effect) => Some(effect),
+                Err(fault) if fault.code == Code::PoolStalled => {
+                    tracing::info!("{fault}; retrying");
+                    None
+                }
                 Err(fault) => {
                     // Expected: a VMM that is shutting down may not answer.
                     if matches!(action, Action::Destroy { .. } | Action::Outcome { .. }) {

@@ -109,7 +109,7 @@ async fn fails(world: &World, id: &str, code: Code, words: &str) {
     );
 }
 
-async fn until(what: &str, is_reached: impl Fn() -> bool) {
+pub async fn until(what: &str, is_reached: impl Fn() -> bool) {
     let reached = async {
         while !is_reached() {
             tokio::task::yield_now().await;

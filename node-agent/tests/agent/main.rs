@@ -10,6 +10,7 @@
 
 mod backup_tests;
 mod boot_tests;
+mod ceph_tests;
 mod data_folder_tests;
 mod disk_snapshot_tests;
 mod fake_fleet;
@@ -73,6 +74,9 @@ tests! {
     boot_tests::firmware_that_is_installed_later_is_registered_and_boots_the_vm,
     boot_tests::auto_boot_mode_requests_firmware_detection_and_passes_boot_order,
     boot_tests::cd_is_passed_to_a_sandboxed_vmm_or_reported_while_missing,
+    ceph_tests::only_timely_changes_of_controllers_are_admitted,
+    ceph_tests::the_key_is_stored_only_in_the_keyring,
+    ceph_tests::locate_finds_secondary_addresses_but_no_foreign_ones,
     data_folder_tests::heartbeats_report_a_data_folder_that_hangs_or_fails,
     data_folder_tests::hung_start_is_stopped_without_blocking_other_lease_renewals,
     data_folder_tests::a_stop_is_confirmed_although_the_epoch_cannot_be_stored,
@@ -232,7 +236,7 @@ fn passes(name: &str, test: fn() -> Boxed) -> bool {
         runtime.block_on(test());
         runtime.shutdown_background();
     };
-    let passed = if name.starts_with("nic_tests::") {
+    let passed = if name.starts_with("nic_tests::") || name.starts_with("ceph_tests::locate_") {
         if !require(&[
             Capability::Namespaces,
             Capability::Tun,

@@ -23,7 +23,7 @@ pub fn enter_namespace() {
     ip("link set lo up");
 }
 
-fn ip(words: &str) -> String {
+pub fn ip(words: &str) -> String {
     let output = Command::new("ip").args(words.split(' ')).output().unwrap();
     assert!(output.status.success(), "ip {words}: {output:?}");
     String::from_utf8(output.stdout).unwrap()

@@ -7,14 +7,15 @@ use super::suites::minutes;
 use crate::tool::command;
 use crate::{Outcome, sim};
 
-/// Seeds of each search.
-const SEEDS: &str = "2000";
+/// The arguments of a search. The last one is its number of seeds.
+const SEEDS: &[&str] = &["--seeds", "2000"];
+const CEPH_SEEDS: &[&str] = &["--ceph", "--seeds", "120"];
 
 /// The rules that notice a host that is down although it has, or gets, a valid lease.
 const EARLY_HOST_DOWN: &[&str] = &["down-means-expired", "heard-host-is-spared", "harm-has-a-cause"];
 
 /// The seeded bugs that the simulator must find, and the rules that they break.
-pub const FOUND_BY: [(&str, &[&str]); 33] = [
+pub const FOUND_BY: [(&str, &[&str]); 38] = [
     (
         "no-grace-after-mass-loss",
         &["no-needless-restart", "harm-has-a-cause"],
@@ -91,34 +92,53 @@ pub const FOUND_BY: [(&str, &[&str]); 33] = [
     ("useless-witnesses-stay", &["useless-witnesses-are-dropped"]),
     ("no-query-relay", &["failover-in-time", "rebooted-host-joins"]),
     ("unnamed-run-extended", &["ended-run-is-expired"]),
+    ("ceph-permit-shared", &["one-ceph-permit"]),
+    ("ceph-single-yes", &["cleared-means-safe"]),
+    ("ceph-stays-safe", &["cleared-means-safe"]),
+    ("ceph-flag-forgotten", &["no-forgotten-flag"]),
+    ("ceph-permit-kept", &["ceph-drains-end"]),
 ];
 
-/// The search without bugs, and one job for each bug.
+/// The searches without bugs, and one job for each bug.
 pub fn jobs(_: &Context) -> Vec<Job<'_>> {
-    let clean = Job::new("simulation without bugs", Load::Alone, |slot| {
-        search(slot, "").and_then(|output| check_clean(&output)).into()
+    let clean = [
+        ("simulation without bugs", SEEDS),
+        ("simulation of Ceph without bugs", CEPH_SEEDS),
+    ];
+    let clean = clean.into_iter().map(|(name, seeds)| {
+        Job::new(name, Load::Alone, move |slot| {
+            search(slot, seeds, "")
+                .and_then(|output| check_clean(&output, seeds))
+                .into()
+        })
     });
     let seeded = FOUND_BY.iter().map(|(bug, rules)| {
         Job::new(&format!("simulation finds {bug}"), Load::Alone, move |slot| {
-            search(slot, bug)
+            let seeds = if bug.starts_with("ceph-") {
+                CEPH_SEEDS
+            } else {
+                SEEDS
+            };
+            search(slot, seeds, bug)
                 .and_then(|output| check_found(&output, rules))
                 .into()
         })
     });
-    std::iter::once(clean).chain(seeded).collect()
+    clean.chain(seeded).collect()
 }
 
-fn search(slot: &Slot, bug: &str) -> Outcome<String> {
+fn search(slot: &Slot, seeds: &[&str], bug: &str) -> Outcome<String> {
     slot.run(&sim::build(), minutes(60))?.success()?;
-    let mut search = command(sim::program()?, &["--seeds", SEEDS]);
+    let mut search = command(sim::program()?, seeds);
     Ok(slot
         .run(search.env("DROVER_SEEDED_BUG", bug), minutes(40))?
         .output)
 }
 
-fn check_clean(output: &str) -> Outcome<()> {
+fn check_clean(output: &str, seeds: &[&str]) -> Outcome<()> {
+    let count = seeds.last().copied().unwrap_or_default();
     let summary = output.lines().last().unwrap_or_default();
-    let has_passed = summary.starts_with(&format!("{SEEDS} seeds,")) && summary.contains(" 0 violations");
+    let has_passed = summary.starts_with(&format!("{count} seeds,")) && summary.contains(" 0 violations");
     has_passed.then_some(()).ok_or_else(|| output.to_owned())
 }
 

@@ -251,6 +251,8 @@ pub const SUITES: &[Suite] = &[
         minutes: 3,
         content: Content::Tests(&[
             cluster!("witnesses::controllers::"),
+            // Its guest must freeze if other tests delay the keeper by 1.4 s.
+            cluster!("witnesses::controllers::with_a_lease_of_2_s", Alone),
             cluster!("witnesses::links::"),
         ]),
     },
@@ -343,6 +345,48 @@ pub const SUITES: &[Suite] = &[
         tier: Tier::Rotating,
         minutes: 3,
         content: Content::Tests(&[cluster!("ceph_snapshots::")]),
+    },
+    Suite {
+        name: "ceph-quick-start",
+        tier: Tier::Rotating,
+        minutes: 6,
+        content: Content::Tests(&[cluster!("hosted_ceph::quick_start::", Guest).timeout_minutes(16)]),
+    },
+    Suite {
+        name: "ceph-gate",
+        tier: Tier::Rotating,
+        minutes: 5,
+        content: Content::Tests(&[cluster!("hosted_ceph::gate::", Guest).timeout_minutes(16)]),
+    },
+    Suite {
+        name: "ceph-foreign",
+        tier: Tier::Rotating,
+        minutes: 4,
+        content: Content::Tests(&[cluster!("hosted_ceph::foreign::", Guest).timeout_minutes(16)]),
+    },
+    Suite {
+        name: "ceph-disks",
+        tier: Tier::Rotating,
+        minutes: 6,
+        content: Content::Tests(&[cluster!("hosted_ceph::disks::", Guest).timeout_minutes(16)]),
+    },
+    Suite {
+        name: "ceph-outages",
+        tier: Tier::Rotating,
+        minutes: 6,
+        content: Content::Tests(&[cluster!("hosted_ceph::outages::", Guest).timeout_minutes(16)]),
+    },
+    Suite {
+        name: "ceph-hosts",
+        tier: Tier::Rotating,
+        minutes: 6,
+        content: Content::Tests(&[cluster!("hosted_ceph::hosts::", Guest).timeout_minutes(16)]),
+    },
+    Suite {
+        name: "ceph-stalls",
+        tier: Tier::Rotating,
+        minutes: 4,
+        content: Content::Tests(&[cluster!("ceph_stalls::")]),
     },
     Suite {
         name: "backup-vmm",

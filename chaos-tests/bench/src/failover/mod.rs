@@ -2,7 +2,9 @@
 //!
 //! `outages` has the failures that no guest may notice, and `dead_host` those that end in a failover. Each row gets new
 //! clusters from `scene`. The longest outage runs beside the others; the timed rows come last and run alone.
+//! `ceph` has the rows with storage on the hosts.
 
+mod ceph;
 mod dead_host;
 mod outages;
 mod scene;
@@ -29,7 +31,7 @@ pub struct Arguments {
     /// Only these rows
     #[arg(long, value_name = "NAME,…", value_delimiter = ',')]
     only: Vec<Row>,
-    /// Length of every outage, instead of each row's own
+    /// Length of every outage and of the overload, instead of each row's own
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u64).range(1..=86_400))]
     seconds: Option<u64>,
     /// Programs of the side without witnesses in the row dead-host, such as those of a release
@@ -52,7 +54,12 @@ enum Row {
     DeadHost,
     #[value(name = "dead-host-2s")]
     DeadHostShortLease,
+    CephPowerCut,
+    CephMaintenance,
+    CephOverload,
 }
+
+const CEPH_ROWS: [Row; 3] = [Row::CephPowerCut, Row::CephMaintenance, Row::CephOverload];
 
 /// The name of a row, and its figures or why it has none.
 type Outcome = (String, Result<Value>);
@@ -73,6 +80,9 @@ impl Row {
             },
             Self::DeadHost => return dead_host::compare(arguments),
             Self::DeadHostShortLease => return dead_host::with_short_lease(arguments),
+            Self::CephPowerCut => return ceph::power_cuts(arguments),
+            Self::CephMaintenance => return ceph::maintenance(arguments),
+            Self::CephOverload => return ceph::overload(arguments),
         };
         outages::measure(arguments, outage)
     }
@@ -80,8 +90,12 @@ impl Row {
 
 /// Measures, prints each row's figures, and writes the JSON. A row that fails does not stop the others.
 pub fn bench(arguments: &Arguments) -> Result<()> {
-    arguments.cluster.check(MADE_BY)?;
-    let timed = [Row::DeadHost, Row::DeadHostShortLease];
+    if !arguments.only.is_empty() && arguments.only.iter().all(|row| CEPH_ROWS.contains(row)) {
+        arguments.cluster.check_figures()?;
+    } else {
+        arguments.cluster.check(MADE_BY)?;
+    }
+    let timed = [&[Row::DeadHost, Row::DeadHostShortLease][..], &CEPH_ROWS[..]].concat();
     let mut short = Row::value_variants().to_vec();
     short.retain(|row| *row != Row::Controllers && !timed.contains(row));
     let mut outcomes = std::thread::scope(|scope| {

@@ -36,15 +36,16 @@ fn add_pool(cluster: &Cluster, ceph: &Ceph, name: &str, rbd_pool: &str, keyring:
     .expect("the pool is added");
 }
 
-/// Waits until all hosts report a problem of the pool with these words; without words, until they offer it.
+/// Waits until all hosts report a problem of the pool with these words; without words, until they can use it.
 pub(super) fn await_pool(cluster: &Cluster, name: &str, problem: &str) {
     await_some(&format!("all hosts to report {name} with {problem:?}"), || {
         let hosts = cluster.client.hosts().map_err(|fault| fault.to_string())?;
         let fits = |host: &Host| match problem {
-            "" => host
-                .spec
-                .iter()
-                .any(|spec| spec.pools.iter().any(|pool| pool == name)),
+            "" => {
+                let mut offered = host.spec.iter().flat_map(|spec| &spec.pools);
+                let is_stalled = host.pools.iter().any(|pool| pool.name == name && pool.stalled);
+                offered.any(|pool| pool == name) && !is_stalled
+            }
             _ => host
                 .pools
                 .iter()

@@ -7,6 +7,7 @@ use std::process::Command;
 
 use drover_chaos_cluster::ceph::{Ceph, RBD_POOL, USER, fetch_or_skip};
 use drover_chaos_cluster::process::Daemon;
+use drover_chaos_cluster::served_disk::{handshake, request};
 use nix::sys::signal::{Signal, kill};
 
 use super::*;
@@ -45,13 +46,7 @@ impl Writer {
             .env("LD_LIBRARY_PATH", ceph.library_path())
             .stdin(OwnedFd::from(served));
         let process = cluster.start_at_hub(command).expect("the process starts");
-        // The client's flags and NBD_OPT_GO; then the greeting, the export's properties and the acknowledgement.
-        stream
-            .write_all(b"\0\0\0\x03IHAVEOPT\0\0\0\x07\0\0\0\x06\0\0\0\0\0\0")
-            .expect("it reads");
-        stream
-            .read_exact(&mut [0; 18 + 32 + 20])
-            .expect("the image is served");
+        handshake(&mut stream).expect("the image is served");
         Self { process, stream }
     }
 
@@ -60,15 +55,7 @@ impl Writer {
     }
 
     pub(super) fn send_at(&mut self, (kind, flags): (u16, u16), at: u64, len: usize, data: &[u8]) {
-        let head = [
-            &0x2560_9513_u32.to_be_bytes()[..],
-            &flags.to_be_bytes(),
-            &kind.to_be_bytes(),
-            &[0; 8],
-            &at.to_be_bytes(),
-        ]
-        .concat();
-        let request = [&head[..], &(len as u32).to_be_bytes(), data].concat();
+        let request = request((kind, flags), at, len, data);
         self.stream.write_all(&request).expect("it reads");
     }
 

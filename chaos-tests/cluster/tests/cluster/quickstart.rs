@@ -2,6 +2,7 @@
 //!
 //! A fourth machine tries bad tokens and joins as a host. It is one test because each step needs the cluster of the step before.
 //! Not every KVM runs Linux, so the probe stands in for the page's Linux guest here; `ctl`'s test `dev_linux` types that section.
+//! These machines have only local pools; `hosted_ceph::quick_start` types the sections that need Ceph.
 
 use std::fs;
 use std::path::Path;
@@ -11,7 +12,7 @@ use drover_capabilities::{Capability, require};
 use drover_chaos_cluster::machine::target_dir;
 use serde_json::Value;
 
-use crate::lab::{Lab, repository};
+use crate::lab::{Lab, repository, token_in};
 
 const MACHINES: [(&str, &str); 4] = [
     ("node1", "10.0.0.1"),
@@ -19,7 +20,7 @@ const MACHINES: [(&str, &str); 4] = [
     ("node3", "10.0.0.3"),
     ("node4", "10.0.0.4"),
 ];
-const COMMANDS_MAX: usize = 22;
+const COMMANDS_MAX: usize = 32;
 const CONSOLE: &str = "ctl vm console web --no-follow";
 
 /// Replaces root's certificate by one that was issued 800 days ago and ends at `$until`.
@@ -41,13 +42,20 @@ fn commands(text: &str) -> impl Iterator<Item = (&str, &str)> {
     prompts.filter_map(|line| line.split_once("# "))
 }
 
-/// Types the commands below a heading, with `token` for TOKEN; what they print.
-pub fn type_section(lab: &Lab, heading: &str, token: &str) -> String {
+/// The machines and commands below a heading.
+pub fn section(heading: &str) -> Vec<(String, String)> {
     let page = page();
     let section = page.split("\n## ").find(|section| section.starts_with(heading));
     let section = section.unwrap_or_else(|| panic!("quickstart.md has no section {heading:?}"));
+    commands(section)
+        .map(|(machine, command)| (machine.to_owned(), command.to_owned()))
+        .collect()
+}
+
+/// Types the commands below a heading, with `token` for TOKEN; what they print.
+pub fn type_section(lab: &Lab, heading: &str, token: &str) -> String {
     let mut all = String::new();
-    for (machine, command) in commands(section) {
+    for (machine, command) in &section(heading) {
         let said = lab.on(machine, &command.replace("TOKEN", token));
         println!("{machine}# {command}\n{said}");
         all += &said;
@@ -73,11 +81,10 @@ fn make_packages(lab: &Lab, xtask: &Path, out: &str, revision: &str) {
     assert!(made.status.success(), "{}", String::from_utf8_lossy(&made.stderr));
 }
 
-pub fn token_in(said: &str) -> String {
-    let token = said
-        .split_whitespace()
-        .find(|word| word.starts_with("drover-join_"));
-    token.unwrap_or_else(|| panic!("no token in: {said}")).to_owned()
+/// Starts the page's VM without its disk, which needs Ceph.
+pub fn start_vm_without_disk(lab: &Lab) {
+    lab.on("node1", "ctl image import /usr/share/drover/probe");
+    lab.on("node1", "ctl vm create web --image probe --memory 64MiB --cmdline 'own=4M rate=200' --restart on-failure --start --wait");
 }
 
 #[track_caller]
@@ -516,7 +523,7 @@ fn upgrade(lab: &Lab) {
 /// Returns the VM's new host.
 fn lose_host(lab: &Lab) -> String {
     let (host, epoch) = await_running(lab, 1);
-    assert_eq!(host, "node1", "as on the page");
+    assert_eq!(host, "node1", "the page asks node2");
     lab.cut_power(&host);
     let (host, _) = await_running(lab, epoch + 1);
     await_reports(lab);
@@ -587,7 +594,7 @@ fn the_page_leads_from_packages_to_a_vm_that_survives_an_upgrade_and_its_hosts_d
     assert_users_apart(&lab, "node1");
     use_ctl_without_own_controller(&lab);
     start_controller_as_drover(&lab);
-    type_section(&lab, "Start a VM", "");
+    start_vm_without_disk(&lab);
     use_nat(&lab);
     check_hosts(&lab);
     add_host_after_refusals(&lab, &token);

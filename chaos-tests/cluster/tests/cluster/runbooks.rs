@@ -5,9 +5,9 @@
 
 use serde_json::{Map, Value, json};
 
-use crate::lab::Lab;
+use crate::lab::{Lab, token_in};
 use crate::procedure::Procedure;
-use crate::quickstart::{assert_has, assert_refused, installed_or_skip, token_in, type_section};
+use crate::quickstart::{assert_has, assert_refused, installed_or_skip, start_vm_without_disk, type_section};
 
 const HOST_DOWN: &str = "runbooks/host-down.md";
 const REINSTALLED: &str = "runbooks/reinstalled-host.md";
@@ -38,14 +38,14 @@ struct Site {
 }
 
 impl Site {
-    /// Follows the quick start up to its first VM, adds `db`, and copies the CA's folder to `pki`.
+    /// Follows the quick start without Ceph up to its first VM, adds `db`, and copies the CA's folder to `pki`.
     fn or_skip(spares: usize) -> Option<Self> {
         let lab = installed_or_skip(&MACHINES[..NODES.len() + spares])?;
         let token = token_in(&type_section(&lab, "Create the cluster", ""));
         type_section(&lab, "Add the other machines", &token);
         // A busy test machine must not cause a failover.
         lab.on(ADMIN, "ctl cluster set --lease 10s");
-        type_section(&lab, "Start a VM", "");
+        start_vm_without_disk(&lab);
         let db = "ctl vm create db --image probe --memory 32MiB --cmdline 'own=4M rate=200' --start --wait";
         lab.on(ADMIN, &format!("{db}; cp -a /etc/drover/ca pki"));
         let cluster = json_on(&lab, ADMIN, "ctl cluster status -o json");

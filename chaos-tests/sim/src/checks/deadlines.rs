@@ -31,9 +31,9 @@ use crate::cluster::cluster;
 use crate::host::Defect;
 use crate::kernel::{self, lock};
 use crate::server::Server;
-use crate::storage;
 use crate::timeline::{self, violation};
 use crate::vmm::{self, Observed};
+use crate::{pools, storage};
 
 /// Time for a failover besides lease and drift margin: 15 s in all with the defaults.
 const FAILOVER_TIME: Duration = Duration::from_millis(9_500);
@@ -122,8 +122,14 @@ pub fn deadline_rules() -> impl Iterator<Item = &'static str> {
         .chain([KEEPS_GUESTS, JOINS])
 }
 
-fn writes(vm: &Vm) -> bool {
-    spec_of(vm).disks.iter().any(|disk| !disk.read_only)
+/// Whether the VM writes to storage that does not fence a lost writer. Only Ceph does.
+fn writes_unfenced(state: &State, vm: &Vm) -> bool {
+    let mut written = spec_of(vm).disks.iter().filter(|disk| !disk.read_only);
+    written.any(|disk| {
+        state
+            .volume(&disk.volume)
+            .is_none_or(|volume| volume.pool != pools::CEPH)
+    })
 }
 
 fn has_reason(vm: &Vm, code: Code) -> bool {
@@ -271,7 +277,7 @@ impl Scene<'_> {
         // Only a power cut keeps a living VMM from completing a write, and that would end the host's other guests.
         // The leader cannot tell a run that never had a VMM from one whose start was not reported.
         let may_have_vmm = own.is_some() || matches!(vm.state(), VmState::Starting | VmState::Stopping);
-        let needs_power_cut = may_have_vmm && writes(vm) && self.has_bmc(server);
+        let needs_power_cut = may_have_vmm && writes_unfenced(self.state, vm) && self.has_bmc(server);
         let needs_whole_host = needs_power_cut || self.state.feature_level() < WITNESS_CHOICE;
         if own.is_some_and(|vmm| vmm.runs) || (has_guests && needs_whole_host) {
             let is_kept = self.age > self.timeout_of(server.name) && !self.is_to_be_fenced(server);
@@ -304,7 +310,7 @@ impl Scene<'_> {
                 && vmm.machine.name() == host
                 && (vmm.machine.is_paused() || vmm.hangs.iter().any(|hang| hang.contains(&kernel::now())))
         };
-        storage::is_locking() && writes(vm) && self.vmms.iter().any(hangs)
+        storage::is_locking() && writes_unfenced(self.state, vm) && self.vmms.iter().any(hangs)
     }
 
     /// Whether only a person or the storage's own timeout could release the locks of the VM's old run.
@@ -354,8 +360,7 @@ impl Scene<'_> {
     }
 
     fn must_wait(&self, vm: &Vm) -> bool {
-        // No simulated storage fences a writer.
-        let needs_fencing = writes(vm) || self.state.feature_level() < SELECTIVE_FENCING;
+        let needs_fencing = writes_unfenced(self.state, vm) || self.state.feature_level() < SELECTIVE_FENCING;
         self.state.grace_period().is_some()
             || self.backs_off(vm)
             || (needs_fencing && is_being_fenced(self.state, vm))

@@ -5,6 +5,7 @@
 
 mod backups;
 mod causes;
+mod ceph;
 mod deadlines;
 mod defaults;
 mod guests;
@@ -28,6 +29,7 @@ use std::time::Duration;
 
 pub use self::backups::BACKUP_GOALS;
 use self::causes::Outages;
+pub use self::ceph::{CEPH_GOALS, GATE_TIME, await_open_gate};
 pub use self::deadlines::{await_recovery, deadline_rules};
 pub use self::defaults::has_default_witnesses;
 use self::operations::Temporaries;
@@ -40,6 +42,7 @@ pub use self::testimony::{proven_silence, witness_of};
 pub use self::witnesses::DROP_TIME;
 use crate::cluster::cluster;
 use crate::kernel::{self, ProcessId, lock};
+use crate::shape::has_ceph;
 use crate::timeline::violation;
 use crate::vmm;
 
@@ -78,6 +81,7 @@ struct Log {
     /// VMs that the team's user may not change.
     foreign: BTreeSet<String>,
     backups: backups::Backups,
+    gate: ceph::Gate,
     teams: teams::Teams,
     priorities: Priorities,
     /// A restored cluster adopts objects without their operations, so they are forgotten with the log.
@@ -157,6 +161,9 @@ pub fn watch() {
         memory.outages.check_unreachable_hosts();
         memory.check_frozen_guests();
         memory.check_readiness();
+        if has_ceph() {
+            memory.log.gate.sample(&memory.outages);
+        }
     });
     kernel::after(SAMPLE_INTERVAL, watch);
 }

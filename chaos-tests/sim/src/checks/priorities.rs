@@ -13,7 +13,8 @@ use drover_state::{State, host_of};
 
 use super::causes::Outages;
 use super::room::{
-    fit, healthy_hosts, hosts_of, is_highly_available, is_in_group, is_open, local_pools_of, rank, spec_of,
+    fit, guest_memory_mib, healthy_hosts, hosts_of, is_highly_available, is_in_group, is_open,
+    local_pools_of, rank, spec_of,
 };
 use crate::cluster::cluster;
 use crate::server::Server;
@@ -25,8 +26,8 @@ const PLAN_TIME: Duration = Duration::from_millis(500);
 struct Wait {
     /// Its start, in [`Outages::prompt_time`].
     since: Duration,
-    /// The usable hosts and their labels.
-    hosts: Vec<(&'static str, Vec<String>)>,
+    /// The usable hosts, their labels, and their memory for guests in MiB.
+    hosts: Vec<(&'static str, Vec<String>, u64)>,
     /// The VMs of the same or a higher priority that are to run, this one included, and their local pools.
     rivals: Vec<(VmSpec, Vec<String>)>,
     /// The hosts that are up and run a VM of its affinity groups.
@@ -144,13 +145,16 @@ impl Priorities {
         for vm in state.vms().filter(|vm| is_waiting(state, vm)) {
             let mut servers = healthy_hosts(state, &outages.quorum);
             servers.retain(|server| state.host(server.name).is_some_and(Host::is_reachable));
-            let labels = |name| Some((name, state.host(name)?.labels.clone()));
+            let offer = |server: &Server| {
+                let labels = state.host(server.name)?.labels.clone();
+                Some((server.name, labels, guest_memory_mib(state, server)))
+            };
             let rivals = state
                 .vms()
                 .filter(|other| other.desired_running && rank(other) >= rank(vm));
             let mut wait = Wait {
                 since: outages.prompt_time,
-                hosts: servers.iter().filter_map(|server| labels(server.name)).collect(),
+                hosts: servers.iter().copied().filter_map(offer).collect(),
                 rivals: rivals
                     .map(|other| (spec_of(other).clone(), local_pools_of(state, other)))
                     .collect(),

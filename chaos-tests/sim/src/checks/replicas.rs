@@ -13,6 +13,7 @@ use super::{Memory, Wanted, defaults};
 use crate::controller::Controller;
 use crate::identities::{TEAM_LABEL, TEAM_USER};
 use crate::kernel::{self, ProcessId};
+use crate::shape::has_ceph;
 use crate::timeline::{note, violation};
 
 /// The feature level from which `apply` checks the caller of a command.
@@ -53,6 +54,9 @@ impl Memory {
                 self.log.priorities.follow(state, &self.outages);
                 self.log.temporaries.follow(state);
                 self.log.backups.follow(state);
+                if has_ceph() {
+                    self.log.gate.follow(state);
+                }
                 // A hold begins only below the newest level.
                 if state.user(feature_hold::USER).is_some() && state.feature_level() == FEATURE_LEVEL {
                     violation(

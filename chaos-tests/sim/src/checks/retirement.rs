@@ -8,9 +8,10 @@ use drover_proto::v1::{SnapshotPhase, StateSnapshot, Vm, VmState};
 use drover_state::{State, host_of, occupies};
 use prost::Message;
 
-use super::room::{is_open, spec_of};
+use super::room::{guest_memory_mib, is_open, spec_of};
+use crate::ceph::ceph;
 use crate::cluster::{cluster, until};
-use crate::kernel::lock;
+use crate::shape::has_managed_ceph;
 use crate::storage::{self, ContentFile};
 use crate::timeline::{self, violation};
 use crate::{pools, vmm};
@@ -52,7 +53,7 @@ pub fn has_room_elsewhere(state: &State, host: &str) -> bool {
     };
     let mut leaving = state.vms().filter(|vm| occupies(vm) && host_of(vm) == host);
     let mut servers = cluster().servers.iter();
-    leaving.all(is_steady) && servers.any(|server| has_room(server.name, lock(&server.host).memory_mib()))
+    leaving.all(is_steady) && servers.any(|server| has_room(server.name, guest_memory_mib(state, server)))
 }
 
 /// The volumes, except failed imports, and the complete snapshots, with their pools.
@@ -147,7 +148,11 @@ impl Retirement {
             .iter()
             .filter(|snapshot| self.is_own(&snapshot.pool));
         let host = state.host(self.host).map(|_| "its record".to_owned());
+        let mut daemons = state.ceph().clusters.iter().flat_map(|one| &one.daemons);
+        let is_in_ceph = daemons.any(|daemon| daemon.host == self.host)
+            || (has_managed_ceph() && ceph().runs_on(self.host));
         host.into_iter()
+            .chain(is_in_ceph.then(|| "a daemon of Ceph".to_owned()))
             .chain(
                 state
                     .vms()

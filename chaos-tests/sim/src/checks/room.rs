@@ -51,6 +51,15 @@ pub fn healthy_hosts(state: &State, quorum: &Quorum) -> Vec<&'static Server> {
         .collect()
 }
 
+/// The host's memory without that of Ceph's daemons, which get at most three quarters.
+pub fn guest_memory_mib(state: &State, server: &Server) -> u64 {
+    let daemons = state.ceph().clusters.iter().flat_map(|one| &one.daemons);
+    let own = daemons.filter(|daemon| daemon.host == server.name);
+    let reserved_mib: u64 = own.map(|daemon| daemon.memory_mib).sum();
+    let memory_mib = lock(&server.host).memory_mib();
+    memory_mib - reserved_mib.min(memory_mib * 3 / 4)
+}
+
 /// The hosts on which the VM takes room: during a migration two.
 pub fn hosts_of<'a>(state: &'a State, vm: &'a Vm) -> impl Iterator<Item = &'a str> {
     let migration = state.migration(&vm.migration);
@@ -134,7 +143,7 @@ pub fn fit(state: &State, vms: &[&Vm], server: &Server, absent: &[String]) -> bo
             .iter()
             .all(|pool| pools::owner(pool) == Some(server.name))
     };
-    needed_mib <= lock(&server.host).memory_mib()
+    needed_mib <= guest_memory_mib(state, server)
         && vms.iter().all(|vm| is_allowed(spec_of(vm)) && has_data(vm))
 }
 

@@ -5,6 +5,7 @@
 
 mod aimed;
 mod backups;
+mod ceph;
 mod controllers;
 mod domains;
 mod hosts;
@@ -27,7 +28,7 @@ use crate::cluster::cluster;
 use crate::controller::Controller;
 use crate::kernel::{self, lock, random};
 use crate::server::Server;
-use crate::shape::has_backups;
+use crate::shape::{ceph_run, has_backups, has_ceph};
 use crate::timeline;
 
 type Episode = Pin<Box<dyn Future<Output = ()> + Send>>;
@@ -84,6 +85,23 @@ const BACKUP_KINDS: &[Kind] = &[
     ("store outage", 2, 15, |fault| Box::pin(backups::outage(fault))),
     ("hung store", 2, 15, |fault| Box::pin(backups::hang(fault))),
     ("step of all clocks", 3, 0, |fault| Box::pin(backups::time_step(fault))),
+];
+/// Every run with Ceph has these too.
+#[rustfmt::skip]
+const CEPH_KINDS: &[Kind] = &[
+    ("dead Ceph daemon", 6, 15, |fault| Box::pin(ceph::dead_daemon(fault))),
+    ("slow Ceph", 3, 0, |fault| Box::pin(ceph::delay(fault))),
+    ("controller crash", 3, 10, |fault| Box::pin(controllers::crash(fault))),
+];
+/// Runs with Ceph open with these in turn.
+#[rustfmt::skip]
+const CEPH_FIRST_KINDS: &[Kind] = &[
+    ("failure in the gate", 1, 0, |fault| Box::pin(ceph::failure_in_gate(fault))),
+    ("failure before the gate", 1, 0, |fault| Box::pin(ceph::failure_before_gate(fault))),
+    ("failure after the gate", 1, 0, |fault| Box::pin(ceph::failure_after_gate(fault))),
+    ("lost leader in the gate", 1, 0, |fault| Box::pin(ceph::lost_leader(fault))),
+    ("two storage hosts reboot", 1, 0, |fault| Box::pin(ceph::two_reboots(fault))),
+    ("cold start of Ceph", 1, 0, |fault| Box::pin(ceph::cold_start(fault))),
 ];
 /// Kinds that meet in races for a host's lease or for the leadership. Some runs use only one such set.
 const THEMES: [&[&str]; 5] = [
@@ -255,7 +273,8 @@ impl Faults {
             Some(position) => random::at_weight(&further, position),
             None => drawn,
         };
-        if let Some(kind) = chosen {
+        let for_ceph = ceph_run().map(|run| &CEPH_FIRST_KINDS[run as usize % CEPH_FIRST_KINDS.len()]);
+        if let Some(kind) = for_ceph.or(chosen.copied()) {
             sleep(WARM_UP_TIME).await;
             let (changing, mut ended) = mpsc::channel(1);
             self.begin(kind, false, changing);
@@ -272,6 +291,7 @@ impl Faults {
             .iter()
             .filter(|kind| theme.map_or_else(|| random::chance(share), |theme| theme.contains(&kind.0)));
         let chosen = chosen.chain(BACKUP_KINDS.iter().filter(|_| has_backups()));
+        let chosen = chosen.chain(CEPH_KINDS.iter().filter(|_| has_ceph()));
         let mut kinds: Vec<_> = chosen.map(|kind| (kind.1, kind)).collect();
         kinds.extend(random::pick(KINDS).map(|kind| (kind.1, kind)));
         let pause_ms = random::one_of([2_000, 4_000, 10_000]);

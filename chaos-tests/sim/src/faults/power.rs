@@ -53,15 +53,20 @@ pub(super) async fn shutdown(fault: Fault) {
     };
     let mut off = Vec::new();
     for server in &victims {
-        note!("fault: {} shuts down", server.name);
-        let leaving = lock(&server.host).leave(LEAVE_TIME);
-        if let Some(leaving) = leaving {
-            // A machine that is suspended or loses its power does not finish.
-            let _ = timeout(LEAVE_TIME, leaving).await;
-        }
-        off.push(server.power_off());
+        off.push(shut_down(server, LEAVE_TIME).await);
     }
     fault.last("the machines that shut down are off").await;
+}
+
+/// Lets the host leave, at most for `within`, and switches it off.
+pub(super) async fn shut_down(server: &Arc<Server>, within: Duration) -> Off {
+    note!("fault: {} shuts down", server.name);
+    let leaving = lock(&server.host).leave(within);
+    if let Some(leaving) = leaving {
+        // A machine that is suspended or loses its power does not finish.
+        let _ = timeout(within, leaving).await;
+    }
+    server.power_off()
 }
 
 /// A host dies while it runs a guest with a lease.

@@ -92,7 +92,9 @@ impl Host {
         credentials: Arc<Credentials>,
     ) -> Self {
         let with_folder = |pool: &str| (pool.to_owned(), crate::storage::folder_of(pool));
-        let folders: BTreeMap<_, _> = pools::of_host(name).into_iter().map(with_folder).collect();
+        let mut folders: BTreeMap<_, _> = pools::of_host(name).into_iter().map(with_folder).collect();
+        // An agent learns of this pool from its desired state.
+        folders.remove(pools::CEPH);
         let second = folders.get(&pools::second_pool_name(name));
         let second = second.map(|folder| (pools::SECOND_KIND.to_owned(), folder.clone()));
         let (disk, addr) = (Disk::install(folder), (machine.ip(), PORT).into());

@@ -7,6 +7,7 @@ use std::fs;
 use std::io;
 use std::path::PathBuf;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use drover_node_agent::Config;
 use drover_node_agent::host::content::Content;
@@ -23,8 +24,9 @@ use drover_node_agent::storage::{Observer, sizes};
 use drover_node_agent::vmm::handle::VmmHandle;
 use drover_node_agent::vmm_id::VmmId;
 use drover_proto::v1::{
-    BackupJob, BackupJobResult, HostSpec, Image, ImportImageRequest, PoolStatus, PoolVolume,
-    PrepareAdoptionRequest, Removal, Snapshot, SnapshotCopy, Volume, VolumeContent,
+    BackupJob, BackupJobResult, CallCephRequest, CallCephResponse, CephAction, CephPool, HostSpec, Image,
+    ImportImageRequest, PoolStatus, PoolVolume, PrepareAdoptionRequest, Removal, Snapshot, SnapshotCopy,
+    Volume, VolumeContent,
 };
 use drover_proto::{ApiError, Code};
 use tokio::sync::{mpsc, watch};
@@ -32,19 +34,22 @@ use tokio::time::Instant;
 
 use super::defects::{Defect, Defects};
 use crate::backups::jobs;
-use crate::pools;
-use crate::shape::has_backups;
+use crate::shape::{has_backups, has_ceph};
 use crate::storage::{
     FILE_BYTES_MAX, check_file_size, check_space, delay, folder_of, note_copy, status, writer_generation,
 };
+use crate::{ceph, pools};
 
 pub struct Folders {
     real: LinuxStorage,
     defects: Defects,
     pools: Vec<String>,
+    /// Whether the agent's desired state has [`pools::CEPH`].
+    knows_ceph_pool: AtomicBool,
     images_dir: PathBuf,
     firmware: Vec<String>,
     digests: Arc<Digests>,
+    /// Also notified when `knows_ceph_pool` changes.
     images: watch::Sender<Vec<Image>>,
 }
 
@@ -55,11 +60,18 @@ fn path(volume: &Volume) -> PathBuf {
 
 impl Folders {
     pub fn new(config: &Config, defects: Defects) -> Self {
+        let mut config = config.clone();
+        if has_ceph() {
+            config
+                .pools
+                .insert(pools::CEPH.to_owned(), folder_of(pools::CEPH));
+        }
         let unwatched = PoolMonitor::start(&config.cluster_id, &BTreeMap::new());
         let folders = Self {
-            real: LinuxStorage::start(config, unwatched, Confinement::default()),
+            real: LinuxStorage::start(&config, unwatched, Confinement::default()),
             defects,
             pools: config.pools.keys().cloned().collect(),
+            knows_ceph_pool: AtomicBool::new(false),
             images_dir: config.images_dir.clone(),
             firmware: firmware::names(&config.firmware_dirs),
             digests: Arc::new(Digests::load(&config.data_dir)),
@@ -69,10 +81,19 @@ impl Folders {
         folders
     }
 
+    fn knows_ceph_pool(&self) -> bool {
+        self.knows_ceph_pool.load(Ordering::Relaxed)
+    }
+
+    fn known_pools(&self) -> impl Iterator<Item = &String> {
+        self.pools
+            .iter()
+            .filter(|pool| *pool != pools::CEPH || self.knows_ceph_pool())
+    }
+
     fn reachable_pools(&self) -> Vec<String> {
         let reachable = self
-            .pools
-            .iter()
+            .known_pools()
             .filter(|pool| self.check_reachable(pool).is_ok());
         reachable.cloned().collect()
     }
@@ -113,10 +134,29 @@ impl Storage for Folders {
 
     async fn wait_for_change(&self, spec: &HostSpec) {
         let mut images = self.images.subscribe();
+        let offers_ceph = spec.pools.iter().any(|pool| pool == pools::CEPH);
         tokio::select! {
-            _ = images.wait_for(|images| *images != spec.images) => {}
+            _ = images.wait_for(|images| *images != spec.images || self.knows_ceph_pool() != offers_ceph) => {}
             () = self.defects.until(|| self.reachable_pools() != spec.pools) => {}
         }
+    }
+
+    fn set_ceph_pools(&self, wanted: &[CephPool]) {
+        let knows = wanted.iter().any(|pool| pool.name == pools::CEPH);
+        if self.knows_ceph_pool.swap(knows, Ordering::Relaxed) != knows {
+            self.images.send_modify(|_| {});
+        }
+    }
+
+    async fn call_ceph(&self, request: CallCephRequest) -> Result<CallCephResponse, ApiError> {
+        match request.pool.as_str() {
+            _ if request.action() == CephAction::Locate => {}
+            "" => {}
+            pools::CEPH if self.knows_ceph_pool() => {}
+            pools::CEPH => return Err(ApiError::new(Code::PoolNotFound, "this host lacks the pool")),
+            _ => return Err(ApiError::new(Code::CephUnavailable, "no host reaches this Ceph")),
+        }
+        ceph::call(request).await
     }
 
     fn pool_statuses(&self) -> Vec<PoolStatus> {
@@ -129,7 +169,7 @@ impl Storage for Folders {
             unresponsive: self.check_reachable(pool).is_err(),
             ..status(pool)
         };
-        self.pools.iter().map(with_problem).collect()
+        self.known_pools().map(with_problem).collect()
     }
 
     async fn before_data_write(&self) -> io::Result<()> {

@@ -181,7 +181,7 @@ pub const COMMANDS: &[Command] = &[
     command!("CancelVolumeMove", 1, |of| CancelVolumeMoveRequest { name: of.volume(|volume| volume.moving.is_some())?.name }),
     command!("RenameVolume", 2, |of| RenameVolumeRequest { name: of.idle_volume()?.name, new_name: of.new_volume_name()? }),
     command!("DeleteVolume", 1, |of| DeleteVolumeRequest { name: of.free_volume()?.name, remove_content: chance(70) }),
-    // No simulated host reaches Ceph, so these pools stay empty.
+    // No simulated host reaches the Ceph of these pools, so they stay empty.
     command!("AddPool", 1, |_| AddPoolRequest { name: name("ceph", 2), conf: "/ceph.conf".to_owned(), rbd_pool: "vms".to_owned(), keyring: "/keyring".to_owned() }),
     command!("RemovePool", 1, |_| RemovePoolRequest { name: name("ceph", 2) }),
     command!("CreateNetwork", 1, |_| CreateNetworkRequest { network: Some(network()) }),

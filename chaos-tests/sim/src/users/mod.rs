@@ -2,6 +2,7 @@
 
 mod adoption;
 mod backups;
+pub mod ceph;
 mod choices;
 mod client;
 mod commands;
@@ -34,7 +35,7 @@ pub use self::unreachable::rescue_hosts;
 use crate::checks;
 use crate::cluster::cluster;
 use crate::kernel::{self, random};
-use crate::shape::{has_backups, has_firewall, has_guest_features};
+use crate::shape::{has_backups, has_ceph, has_firewall, has_guest_features};
 
 /// Users that work at the same time.
 const USERS: usize = 2;
@@ -64,6 +65,7 @@ pub fn methods() -> impl Iterator<Item = &'static str> {
         .chain(procedures::METHODS)
         .chain(operations::METHODS)
         .chain(adoption::METHODS)
+        .chain(ceph::METHODS)
 }
 
 fn new_request_id() -> String {
@@ -171,6 +173,11 @@ pub async fn work(end: Duration) {
     if has_firewall() {
         let commands = firewall::COMMANDS.iter().map(|command| (command.weight, command));
         users.spawn(keep_sending(commands.collect(), 1_500, end));
+    }
+    if has_ceph() {
+        let commands = ceph::COMMANDS.iter().map(|command| (command.weight, command));
+        users.spawn(keep_sending(commands.collect(), 4_000, end));
+        users.spawn(ceph::grow(end));
     }
     procedures::administer(end).await;
     HAS_FINISHED_PROCEDURES.store(true, Ordering::Relaxed);

@@ -1,24 +1,28 @@
 //! The administrator removes a host, by docs/guides/removing-a-host.md: a live one with a drain, or a dead one with its data.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use drover_proto::ApiError;
-use drover_proto::v1::{self, DrainPhase, OnStuck};
+use drover_proto::ceph::COPIES;
+use drover_proto::v1::{self, CephPhase, DrainPhase, OnStuck};
+use drover_proto::{ApiError, Code};
 use drover_state::levels::FEATURE_LEVEL;
 use drover_state::{State, drain_phase, host_of, occupies};
 use prost::Message;
 use tokio::time::sleep;
 
+use super::ceph::remove_disk;
 use super::client::{self, Request};
 use super::{ATTEMPTS, list_operations, new_request_id};
 use crate::backups::store::Trouble;
+use crate::ceph::ceph;
 use crate::checks::{self, RETIREMENT, Retirement};
 use crate::cluster::{cluster, until};
 use crate::kernel::{self, random};
 use crate::pools;
 use crate::server::Server;
-use crate::shape::has_backups;
+use crate::shape::{has_backups, has_ceph};
 use crate::timeline::{self, note, violation};
 
 /// With fewer hosts, a shared pool would become local.
@@ -58,6 +62,9 @@ pub async fn retire_host() {
     remove(host, is_dead, &mut retirement).await;
     checks::await_rest(list_operations).await;
     retirement.check(is_dead).await;
+    if has_ceph() {
+        checks::await_open_gate().await;
+    }
     std::mem::forget(off);
 }
 
@@ -74,7 +81,8 @@ fn choose(state: &State, is_dead: bool) -> Option<&'static Arc<Server>> {
     let members = cluster()
         .servers
         .iter()
-        .filter(|server| is_plain && state.host(server.name).is_some());
+        .filter(|server| is_plain && state.host(server.name).is_some())
+        .filter(|server| !has_ceph() || can_leave_ceph(state, server.name, is_dead));
     let volumes = state.volumes_with_users();
     let with_weight = |server: &'static Arc<Server>| {
         let own = volumes
@@ -84,6 +92,36 @@ fn choose(state: &State, is_dead: bool) -> Option<&'static Arc<Server>> {
     };
     let candidates: Vec<_> = members.filter(can_leave).map(with_weight).collect();
     random::weighted(&candidates).copied()
+}
+
+/// Ceph must work without the host. The live disks of a managed Ceph also need other hosts for all copies.
+fn can_leave_ceph(state: &State, host: &str, is_dead: bool) -> bool {
+    let has_other_disks = |managed: &v1::CephCluster| {
+        let others = managed
+            .osds()
+            .filter(|osd| osd.host != host && osd.phase() == CephPhase::Ready);
+        let hosts: BTreeSet<_> = others
+            .filter(|osd| state.host(&osd.host).is_some())
+            .map(|osd| &osd.host)
+            .collect();
+        hosts.len() >= COPIES
+    };
+    ceph().can_spare(host) && (is_dead || state.ceph().managed().is_none_or(has_other_disks))
+}
+
+/// A refusal shows when the host cannot be removed.
+async fn remove_disks(host: &str) {
+    let disks = cluster().look(|state| {
+        let own = state
+            .ceph()
+            .managed()?
+            .osds()
+            .filter(|osd| osd.host == host && !osd.is_leaving());
+        Some(own.map(|osd| osd.id.clone()).collect::<Vec<_>>())
+    });
+    for uuid in disks.unwrap_or_default() {
+        remove_disk(host, &uuid, false).await;
+    }
 }
 
 async fn ask<M: Message>(method: &str, make: impl FnOnce(String) -> M) -> Result<(), ApiError> {
@@ -244,6 +282,8 @@ async fn remove(host: &str, is_dead: bool, retirement: &mut Retirement) {
                 name,
             })
             .await;
+        } else if fault.code == Code::CephUnsafe {
+            remove_disks(host).await;
         }
         sleep(RETRY_INTERVAL).await;
     }

@@ -8,7 +8,7 @@ use super::client::{self, Request};
 use super::{ATTEMPTS, OPEN, new_request_id};
 use crate::{bmc, checks};
 
-async fn ask<M: Message>(method: &'static str, make: impl FnOnce(String) -> M) -> bool {
+pub(super) async fn ask<M: Message>(method: &'static str, make: impl FnOnce(String) -> M) -> bool {
     let _open = OPEN.read().await;
     let id = new_request_id();
     let request = Request::new(make(id.clone()));
@@ -21,6 +21,28 @@ async fn ask<M: Message>(method: &'static str, make: impl FnOnce(String) -> M) -
 
 /// Creates and starts a small VM that may run only on `host`.
 pub async fn create_pinned_vm(vm: &str, host: &str, restart: RestartPolicy) -> bool {
+    create_vm(vm, host, restart, Vec::new()).await
+}
+
+/// Creates a volume in `pool`, and starts a small VM with it that can fail over.
+pub async fn create_vm_in_pool(vm: &str, volume: &str, pool: &str) -> bool {
+    let request = |request_id| v1::CreateVolumeRequest {
+        request_id,
+        volume: Some(v1::Volume {
+            name: volume.to_owned(),
+            pool: pool.to_owned(),
+            size_bytes: 64 << 20,
+            ..Default::default()
+        }),
+    };
+    let disk = v1::VmDisk {
+        volume: volume.to_owned(),
+        ..Default::default()
+    };
+    ask("CreateVolume", request).await && create_vm(vm, "", RestartPolicy::OnFailure, vec![disk]).await
+}
+
+async fn create_vm(vm: &str, host: &str, restart: RestartPolicy, disks: Vec<v1::VmDisk>) -> bool {
     let spec = v1::VmSpec {
         name: vm.to_owned(),
         host: host.to_owned(),
@@ -29,6 +51,7 @@ pub async fn create_pinned_vm(vm: &str, host: &str, restart: RestartPolicy) -> b
         kernel: "probe".to_owned(),
         restart: restart.into(),
         priority: VmPriority::High.into(),
+        disks,
         ..Default::default()
     };
     let request = |request_id| v1::CreateVmRequest {
@@ -89,6 +112,15 @@ pub async fn move_volume(volume: &str, pool: &str) -> bool {
         pool,
     };
     ask("MoveVolume", request).await
+}
+
+/// Shuts all guests down, by force after a second.
+pub async fn shut_down_cluster() -> bool {
+    let request = |request_id| v1::ShutdownClusterRequest {
+        request_id,
+        force_after_ms: 1_000,
+    };
+    ask("ShutdownCluster", request).await
 }
 
 /// Sets the length of the lease.

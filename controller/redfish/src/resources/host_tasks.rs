@@ -253,6 +253,7 @@ pub(super) async fn drain(call: &Call<'_>, host: &str) -> Answer {
             .unwrap_or_default()
             .into(),
         with_data: false,
+        ignore_ceph: false,
     };
     parameters.finish(&Value::Null)?;
     begun(call, call.api.drain_host(call.with(request)).await?.into_inner()).await

@@ -277,6 +277,11 @@ async fn heartbeat(call: Call, mut request: HeartbeatRequest) -> Result<Heartbea
                 view.grants()
             },
             terms: terms.filter(|terms| terms.number != terms_number).cloned(),
+            shared_stalls: call
+                .api
+                .memory
+                .leases
+                .shared_stalls(&request.pools, Instant::now()),
             survey: with_keeper.and_then(|_| witnesses.survey()),
             revision: view.revision(),
             base_revision: view.base_revision(),

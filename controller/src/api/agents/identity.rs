@@ -27,12 +27,12 @@ pub(crate) fn is_known_as(
 /// The leader repeats this check, because a follower may not have applied the removal yet.
 pub(crate) fn refuse_removed(state: &State, caller: &Caller) -> Result<(), ApiError> {
     let name = &caller.identity.name;
-    let (Some(issued_s), Some(removed_ms)) = (caller.issued_s, state.removed_ms(name)) else {
+    let Some(issued_s) = caller.issued_s else {
         return Ok(());
     };
-    if !state.is_host_certificate_revoked(name, issued_s) {
+    let Some(removed_ms) = state.host_certificate_revoked_ms(name, issued_s) else {
         return Ok(());
-    }
+    };
     let message = format!(
         "host {name} was removed from the cluster at {} s, and its certificate was issued at {issued_s} s (Unix time): create a new one with `ctl ca issue`",
         removed_ms / 1_000

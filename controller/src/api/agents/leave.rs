@@ -57,6 +57,8 @@ pub(super) async fn leave_host(call: Call, mut request: DrainHostRequest) -> Res
     if let Some(host) = asked_before {
         return Ok(host);
     }
+    // Only a user may skip the maintenance gate.
+    request.ignore_ceph = false;
     let request_id = std::mem::take(&mut request.request_id);
     call.change(&request_id, Kind::DrainHost(request)).await
 }
@@ -82,6 +84,12 @@ pub(super) async fn release_controller(
     call.caller.check_speaks_for(&host)?;
     call.linearize().await?;
     let consensus = &call.api.consensus;
+    if consensus.read(|state| serves_leaving_hosts(state, &host)) {
+        return Ok(ReleaseControllerResponse {
+            needed_for: "other hosts are still moving or stopping VMs that need its Ceph daemons".to_owned(),
+            ..ReleaseControllerResponse::default()
+        });
+    }
     let members = consensus.status().members;
     // Use the connection's source address: only a controller's machine may request a shutdown of other hosts' guests.
     let is_controllers = |ip: &IpAddr| members.iter().any(|member| machine_ip(&member.addr) == Some(*ip));
@@ -102,6 +110,29 @@ pub(super) async fn release_controller(
             .await?;
     }
     Ok(answer)
+}
+
+/// Whether the host's drain is still migrating its VMs or shutting them down.
+fn is_leaving(state: &State, name: &str) -> bool {
+    let host = state.host(name).filter(|host| host.is_reachable());
+    let Some((spec, drain)) = host.and_then(|host| host.spec.as_ref().zip(host.drain.as_ref())) else {
+        return false;
+    };
+    // A host that waits for the permit must not delay the reboot of its holder.
+    let awaits_ceph = state.is_gated_by_ceph(name) && state.drain_awaits_only_ceph(name);
+    drain.phase() == DrainPhase::Moving
+        && drain.on_stuck() == OnStuck::Stop
+        && drain.boot_id == spec.boot_id
+        && !awaits_ceph
+}
+
+/// Whether the guests of another leaving host need a Ceph that has not agreed to do without this host.
+fn serves_leaving_hosts(state: &State, name: &str) -> bool {
+    let drain = state.host(name).and_then(|host| host.drain.as_ref());
+    let gating = state.ceph().clusters.iter().filter(|cluster| cluster.gates(name));
+    let mut users = gating.flat_map(|cluster| state.hosts_using_pools(&cluster.pools));
+    drain.is_none_or(|drain| !drain.ceph_cleared)
+        && users.any(|other| other != name && is_leaving(state, &other))
 }
 
 /// The progress of another host's drain.
@@ -127,7 +158,7 @@ fn other_drains(state: &State, name: &str) -> Vec<(IpAddr, Stage)> {
         let is_earlier = (drain.changed_ms, spec.name.as_str()) < turn;
         let by_itself = drain.requested_by == format!("host/{}", spec.name);
         let stage = match drain.phase() {
-            DrainPhase::Moving if drain.on_stuck() == OnStuck::Stop => Stage::Leaving,
+            DrainPhase::Moving if is_leaving(state, &spec.name) => Stage::Leaving,
             DrainPhase::Empty | DrainPhase::Failed if is_earlier && by_itself => Stage::Released,
             DrainPhase::Empty if is_earlier => Stage::Maintenance,
             _ => return None,
@@ -194,7 +225,11 @@ fn need(
 
 #[cfg(test)]
 mod tests {
+    use drover_proto::v1::{self, CephGateStep};
+    use drover_state::levels::CEPH_ON_HOSTS;
+
     use super::*;
+    use crate::reconcile::tests_support::{apply, cluster, vm_spec};
 
     const ALL: [&str; 3] = ["leader", "follower", "follower"];
     const ONE_ABSENT: [&str; 3] = ["leader", "follower", "unreachable"];
@@ -210,6 +245,125 @@ mod tests {
         let other = second.map(|stage| (IpAddr::from([192, 0, 2, 2]), stage));
         let answer = need(&members, [192, 0, 2, 1].into(), other.as_slice(), has_leases);
         (!answer.needed_for.is_empty()).then_some((answer.ends_quorum, answer.brief))
+    }
+
+    /// A cluster with Ceph daemons on host1 and host2. host2 runs a VM, whose disk is on that Ceph if `has_disk`.
+    fn with_ceph(has_disk: bool) -> State {
+        let mut state = cluster();
+        let mut host = state.host("host2").unwrap().spec.clone().unwrap();
+        host.pools.push("ceph1".into());
+        let pool = v1::AddPoolRequest {
+            name: "ceph1".into(),
+            conf: "/ceph.conf".into(),
+            rbd_pool: "vms".into(),
+            keyring: "/keyring".into(),
+            ..Default::default()
+        };
+        let monitor = |host: &str| v1::CephDaemon {
+            kind: v1::CephDaemonKind::Monitor.into(),
+            phase: v1::CephPhase::Ready.into(),
+            id: host.into(),
+            host: host.into(),
+            ..Default::default()
+        };
+        let note = v1::NoteCeph {
+            fsid: "aaaaaaaa-0000-4000-8000-000000000000".into(),
+            pools: vec!["ceph1".into()],
+            changed: vec![monitor("host1"), monitor("host2")],
+            ..Default::default()
+        };
+        let volume = Some(v1::Volume {
+            name: "data".into(),
+            pool: "ceph1".into(),
+            size_bytes: 1 << 20,
+            ..Default::default()
+        });
+        let mut vm = vm_spec("web", 100);
+        vm.disks.extend(has_disk.then(|| v1::VmDisk {
+            volume: "data".into(),
+            ..Default::default()
+        }));
+        for kind in [
+            Kind::RaiseFeatureLevel(v1::RaiseFeatureLevel { level: CEPH_ON_HOSTS }),
+            Kind::AddPool(pool),
+            Kind::RegisterHost(host),
+            Kind::NoteCeph(note),
+            Kind::CreateVolume(v1::CreateVolume { volume }),
+            Kind::CreateVm(v1::CreateVm {
+                spec: Some(vm),
+                start: true,
+            }),
+            Kind::PlaceVm(v1::PlaceVm {
+                vm: "web".into(),
+                host: "host2".into(),
+                expected_epoch: 0,
+            }),
+        ] {
+            apply(&mut state, kind);
+        }
+        state
+    }
+
+    fn drain(state: &mut State, host: &str, on_stuck: OnStuck) {
+        let request = DrainHostRequest {
+            name: host.into(),
+            on_stuck: on_stuck.into(),
+            ..Default::default()
+        };
+        apply(state, Kind::DrainHost(request));
+    }
+
+    #[test]
+    fn a_storage_host_stays_only_for_other_leaving_hosts_that_use_its_ceph() {
+        for (has_disk, on_stuck, stays) in [
+            (true, OnStuck::Stop, true),
+            (true, OnStuck::Fail, false),
+            (false, OnStuck::Stop, false),
+        ] {
+            let mut state = with_ceph(has_disk);
+            assert!(!serves_leaving_hosts(&state, "host1"));
+            drain(&mut state, "host2", on_stuck);
+            let serving = ["host1", "host2", "host3"].map(|host| serves_leaving_hosts(&state, host));
+            assert_eq!(serving, [stays, false, false]);
+        }
+    }
+
+    #[test]
+    fn a_storage_host_may_go_first_once_it_is_cleared() {
+        let mut state = with_ceph(true);
+        drain(&mut state, "host1", OnStuck::Stop);
+        drain(&mut state, "host2", OnStuck::Stop);
+        for (step, stays) in [
+            (CephGateStep::Take, true),
+            (CephGateStep::Clear, false),
+            (CephGateStep::Wait, true),
+        ] {
+            let advance = v1::AdvanceCephGate {
+                revision: state.ceph().revision,
+                host: "host1".into(),
+                drain_started_ms: state.host("host1").unwrap().drain.as_ref().unwrap().started_ms,
+                decision: Some(v1::CephGateDecision {
+                    step: step.into(),
+                    ..Default::default()
+                }),
+            };
+            apply(&mut state, Kind::AdvanceCephGate(advance));
+            assert_eq!(serves_leaving_hosts(&state, "host1"), stays, "{step:?}");
+        }
+    }
+
+    #[test]
+    fn a_host_that_waits_only_for_ceph_delays_no_controller() {
+        for (host, delays) in [("host1", false), ("host2", true), ("host3", true)] {
+            let mut state = with_ceph(true);
+            drain(&mut state, host, OnStuck::Stop);
+            let others = other_drains(&state, "host4");
+            assert_eq!(
+                others.iter().any(|(_, stage)| *stage == Stage::Leaving),
+                delays,
+                "{host}"
+            );
+        }
     }
 
     #[test]

@@ -1,6 +1,7 @@
 //! The service `Controller`, for users: the handler of each method. Its role and scope are options in controller.proto, and
 //! a method with the option `command` needs no handler.
 
+use drover_proto::ceph::FENCING_TIMEOUT;
 use drover_proto::levels::{of_new_volume, of_vcpus, required_by};
 use drover_proto::rpc::{self, Rpc};
 use drover_proto::v1::command::Kind;
@@ -21,6 +22,7 @@ use crate::api::auth::caller::{Caller, Service};
 use crate::api::auth::{join_tokens, log_in, passwords, quotas, secrets, tokens, users};
 use crate::api::backups;
 use crate::api::backups::stores::STORE_TIME;
+use crate::api::ceph;
 use crate::api::cluster::{
     admission, authority, backup, bmc, controllers, events, firewall, host_checks, hosts, load, networks,
     revocations,
@@ -75,7 +77,8 @@ handlers! {
     GetHost => read(hosts::get);
     CheckHost => slow(host_checks::CHECK_TIME).call(host_checks::check);
     DrainHost => change_if(Some(admission::drain), Kind::DrainHost);
-    PlanDrain => read(hosts::plan_drain);
+    PlanDrain => slow(ceph::READ_WAIT).call(hosts::plan_drain);
+    RemoveHost => slow(ceph::REMOVAL_WAIT).call(ceph::remove_host);
     PlanBalance => read(hosts::plan_balance);
     SetHostBmc => slow(bmc::PROBE_TIMEOUT).call(bmc::set);
 
@@ -114,6 +117,12 @@ handlers! {
         Ok(v1::ListImagesResponse { images })
     });
     DeleteImage => slow(images::DELETE_TIMEOUT).call(images::delete);
+
+    // Ceph.
+    GetCeph => requiring(|_| Some(ceph::STATUS_LEVEL)).slow(ceph::READ_WAIT).call(ceph::status);
+    JoinCeph => call(ceph::join);
+    RemoveCephDisk => slow(ceph::REMOVAL_WAIT).call(ceph::remove_disk);
+    CheckCephFencing => slow(FENCING_TIMEOUT).call(ceph::check_fencing);
 
     // The firewall.
     ListFirewallPolicies => read_by(firewall::list);

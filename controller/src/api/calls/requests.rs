@@ -9,8 +9,8 @@ use drover_proto::levels::{Since, required_by};
 use drover_proto::rpc::Rpc;
 use drover_proto::v1::command::Kind;
 use drover_proto::v1::{
-    BackupPolicy, BackupStore, CephPool, Cluster, CommandResponse, FirewallPolicy, Host, Migration, Network,
-    OperationRecord, Quota, Snapshot, Token, User, Vm, Volume,
+    BackupPolicy, BackupStore, CephDaemon, CephPool, Cluster, CommandResponse, FirewallPolicy, Host,
+    Migration, Network, OperationRecord, Quota, Snapshot, Token, User, Vm, Volume,
 };
 use drover_proto::{ApiError, Code};
 use drover_state::State;
@@ -49,7 +49,7 @@ macro_rules! changed_objects {
 
 changed_objects! {
     CephPool ceph_pool, Host host, Network network, Quota quota, Snapshot snapshot, Token token, User user, Vm vm,
-    Volume volume, BackupPolicy backup_policy, BackupStore backup_store,
+    Volume volume, BackupPolicy backup_policy, BackupStore backup_store, CephDaemon ceph_daemon,
 }
 
 impl Changed for Migration {

@@ -9,7 +9,9 @@ use drover_proto::v1::{
 use drover_proto::{ApiError, Code};
 
 use crate::api::Shared;
+use crate::api::calls::on_leader::Call;
 use crate::api::calls::shown::{not_found, with_usage};
+use crate::api::ceph::drain_obstacle;
 
 pub(crate) fn list(api: &Shared, _: &ListHostsRequest) -> Result<ListHostsResponse, ApiError> {
     let hosts = api.consensus.read(|state| {
@@ -29,12 +31,21 @@ pub(crate) fn get(api: &Shared, request: &GetHostRequest) -> Result<Host, ApiErr
     host.ok_or_else(|| not_found(Code::HostNotFound, "name", name, missing))
 }
 
-pub(crate) fn plan_drain(api: &Shared, request: &DrainHostRequest) -> Result<DrainPlan, ApiError> {
-    drover_state::drain::plan_as(
-        &api.consensus.read(Clone::clone),
-        &request.name,
-        request.with_data,
-    )
+pub(crate) async fn plan_drain(call: Call, request: DrainHostRequest) -> Result<DrainPlan, ApiError> {
+    call.linearize().await?;
+    let api = &call.api;
+    let moves = || {
+        drover_state::drain::plan_as(
+            &api.consensus.read(Clone::clone),
+            &request.name,
+            request.with_data,
+        )
+    };
+    let mut plan = api.overload.read(&call.caller.audit_name(), moves).await?;
+    if !request.ignore_ceph {
+        plan.ceph_obstacle = drain_obstacle(&call, &request.name).await?;
+    }
+    Ok(plan)
 }
 
 pub(crate) fn plan_balance(api: &Shared, _: &PlanBalanceRequest) -> Result<BalancePlan, ApiError> {

@@ -16,6 +16,7 @@ use super::reported_folders::ReportedFolders;
 use super::snapshot_progress::SnapshotTable;
 use super::witnesses::Witnesses;
 use crate::api::auth::attempts::Attempts;
+use crate::ceph::CephMemory;
 use crate::metrics::finished::MigrationCounters;
 
 /// The leader's memory; services, reconcilers and metrics share it.
@@ -49,6 +50,8 @@ pub struct LeaderMemory {
     pub log_ins: Attempts,
     /// Migrations that ended while this controller was the leader.
     pub finished: MigrationCounters,
+    /// Observations of Ceph, and how long each answer has lasted.
+    pub(crate) ceph: CephMemory,
 }
 
 impl LeaderMemory {

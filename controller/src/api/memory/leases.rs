@@ -27,6 +27,8 @@ use parking_lot::{Mutex, MutexGuard};
 
 /// Maximum number of pools kept from a host's report. Agents have no more than this.
 const POOLS_MAX: usize = 64;
+/// Age up to which a host's pool status shows that Ceph answers. It is the longest heartbeat interval.
+const POOLS_AGE_MAX: Duration = Duration::from_secs(15);
 /// Time that each registration adds to a wave of joins. It covers the host's TLS handshakes with all controllers and witnesses.
 const JOIN_TIME: Duration = Duration::from_millis(20);
 /// Longest time for which a wave of joins excuses a host.
@@ -128,6 +130,25 @@ impl Leases {
             .hosts
             .get(host)
             .map_or_else(Vec::new, |lease| lease.pools.clone())
+    }
+
+    /// The names of the stalled `pools` for which Ceph answers no host.
+    pub(crate) fn shared_stalls(&self, pools: &[PoolStatus], now: Instant) -> Vec<String> {
+        let answers = |name: &str| {
+            let table = self.table.lock();
+            let current = table.hosts.values().filter(|lease| {
+                lease
+                    .heard
+                    .is_some_and(|heard| now.saturating_duration_since(heard) <= POOLS_AGE_MAX)
+            });
+            let mut reported = current.flat_map(|lease| &lease.pools);
+            reported.any(|pool| pool.name == name && !pool.stalled && pool.problem.is_empty())
+        };
+        let shared = pools
+            .iter()
+            .take(POOLS_MAX)
+            .filter(|pool| pool.stalled && !answers(&pool.name));
+        shared.map(|pool| pool.name.clone()).collect()
     }
 
     /// Whether the response to a heartbeat may contain grants. Call it after the quorum has confirmed the leadership
@@ -435,6 +456,27 @@ mod tests {
             "and the old term does not come back"
         );
         assert!(leases.may_answer(2, "host1"));
+    }
+
+    #[test]
+    fn a_stall_is_shared_unless_ceph_answers_a_live_host() {
+        let (leases, start) = (Leases::default(), Instant::now());
+        let pools = |stalled| {
+            [PoolStatus {
+                name: "ceph1".to_owned(),
+                stalled,
+                ..PoolStatus::default()
+            }]
+        };
+        leases.note(1, "host2", start);
+        leases.note_pools(1, "host2", &pools(true));
+        assert_eq!(leases.shared_stalls(&pools(true), start), ["ceph1"]);
+        leases.note_pools(1, "host2", &pools(false));
+        assert!(leases.shared_stalls(&pools(true), start).is_empty());
+        assert_eq!(
+            leases.shared_stalls(&pools(true), start + 2 * POOLS_AGE_MAX),
+            ["ceph1"]
+        );
     }
 
     #[test]

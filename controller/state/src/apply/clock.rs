@@ -114,6 +114,9 @@ impl State {
             .collect();
         self.visit_times(|time_ms| *time_ms = new(*time_ms));
         self.removed_hosts.extend(rejoined);
+        if self.ceph.permit.is_some() {
+            self.ceph.revision += 1;
+        }
         // If the clock steps back past a backup policy's last run, preserve the time elapsed since that run.
         if !self.backups.policies.is_empty() {
             for stored in self.backups.policies.values_mut() {
@@ -181,6 +184,7 @@ impl State {
         let mut times = Vec::new();
         times.extend(self.removed_hosts.values_mut().map(|host| &mut host.removed_ms));
         times.extend(self.recovery.as_mut().map(|recovery| &mut recovery.since_ms));
+        times.extend(self.ceph.permit.as_mut().map(|permit| &mut permit.since_ms));
         times.extend(self.users.values_mut().map(|user| &mut user.created_ms));
         times.extend(self.tokens.values_mut().map(|token| &mut token.created_ms));
         times.extend(self.join_tokens.values_mut().map(|token| &mut token.created_ms));

@@ -9,7 +9,8 @@
 //!
 //! A drain also cordons the host. The leader's reconciler decides which VM moves next and proposes ordinary migrations;
 //! the record here holds the request and its progress. So a drain survives the client that asked for it and every
-//! change of the leader. `drain_data` has the entries of a drain that also moves the host's data.
+//! change of the leader. `drain_data` has the entries of a drain that also moves the host's data, and `ceph::gate`
+//! those of a drain that waits for Ceph.
 
 use drover_proto::v1::{
     AbortDrainRequest, Cordon, CordonHostRequest, Drain, DrainHostRequest, DrainPhase, DrainedVm, EndDrain,
@@ -25,8 +26,9 @@ use crate::fields::{self, invalid, quoted};
 use crate::hosts::drain_phase;
 use crate::levels::{ALL_CONFLICTS, DEPARTURES, DRAINS_YIELD, HOST_DATA};
 use crate::limits::{DRAIN_MS_MAX, SHUTDOWN_MS};
-use crate::scheduling::cordons::{drains_data, is_rebooting};
+use crate::scheduling::cordons::drains_data;
 use crate::scheduling::drain::{data_limit_ms, default_limit_ms, leave_order};
+use crate::scheduling::drain_end::{check_ceph_agrees, has_vms};
 use crate::state::index::By;
 use crate::state::{host_of, is_committed, is_ended, occupies};
 use crate::storage::host_data::{bytes_on, describe_data_on, has_files};
@@ -42,6 +44,11 @@ fn refuse_while_moving(name: &str, host: &Host) -> Result<(), ApiError> {
         return Err(wrong_drain_phase("name", name, &what));
     }
     Ok(())
+}
+
+/// Clears the Ceph gate's decisions about an earlier drain. Only the leader returns the permit.
+fn reset_ceph_gate(drain: &mut Drain) {
+    (drain.ignore_ceph, drain.ceph_cleared, drain.ceph_obstacle) = (false, false, None);
 }
 
 impl Tx<'_> {
@@ -133,6 +140,7 @@ impl Tx<'_> {
             drain.boot_id = boot_id.unwrap_or_default();
             (drain.started_ms, drain.changed_ms, drain.reason) = (now_ms, now_ms, None);
             forget_data(drain);
+            reset_ceph_gate(drain);
         }
         if asked.with_data && !drain.with_data {
             (drain.with_data, drain.data_bytes) = (true, data_bytes);
@@ -154,6 +162,7 @@ impl Tx<'_> {
             OnStuck::Unspecified => drain.set_on_stuck(OnStuck::Fail),
             on_stuck => drain.set_on_stuck(on_stuck),
         }
+        let skips_gate = asked.ignore_ceph && !drain.ignore_ceph;
         self.cordon(name, &asked.reason);
         if !is_draining {
             self.host_event(
@@ -161,6 +170,11 @@ impl Tx<'_> {
                 name,
                 format!("{caller} started a drain of {name}"),
             );
+        }
+        if skips_gate {
+            self.skip_ceph_gate(name);
+            let message = format!("{caller} lets the drain of {name} end without asking Ceph");
+            self.host_event("ceph.gate_ignored", name, message);
         }
         Ok(self.host_response(name))
     }
@@ -183,6 +197,7 @@ impl Tx<'_> {
         if let Some(drain) = &mut host.drain {
             drain.set_phase(DrainPhase::Aborted);
             drain.changed_ms = now_ms;
+            (drain.ceph_cleared, drain.ceph_obstacle) = (false, None);
         }
         let message = format!(
             "{caller} aborted the drain of {name}: migrated VMs stay where they are, and {name} stays cordoned"
@@ -244,6 +259,7 @@ impl Tx<'_> {
         let mut drain = host.drain.take().unwrap_or_default();
         drain.vms.retain(is_chosen);
         forget_data(&mut drain);
+        reset_ceph_gate(&mut drain);
         for vm in &mut drain.vms {
             (vm.reason, vm.since_ms) = (None, 0);
         }
@@ -316,48 +332,58 @@ impl Tx<'_> {
     }
 
     pub(super) fn end_drain(&mut self, end: &EndDrain) -> Applied {
-        let (now_ms, name) = (self.now_ms, &end.host);
+        let name = &end.host;
         let host = self.known_host("host", name)?;
         if drain_phase(host) != DrainPhase::Moving {
             return Err(wrong_drain_phase("host", name, "is not being drained"));
         }
         let with_data = drains_data(host);
         let (state, why) = (&*self.state, end.reason.as_ref().map(bounded));
-        if why.is_none()
-            && state
-                .vms_on(name)
-                .any(|vm| occupies(vm) || is_rebooting(state, vm, name))
-        {
+        if why.is_none() && has_vms(state, name) {
             return Err(wrong_drain_phase("host", name, "still has VMs"));
         }
         if why.is_none() && with_data && has_files(state, name) {
             return Err(wrong_drain_phase("host", name, "still has data"));
         }
+        if why.is_none() {
+            check_ceph_agrees(state, name)?;
+        }
+        self.record_drain_end(name, why);
+        self.restart_stopped_vms(name);
+        Ok(self.host_response(name))
+    }
+
+    /// Marks the host's drain as failed with `why`, or else as empty.
+    pub(super) fn record_drain_end(&mut self, name: &str, why: Option<Reason>) {
+        let (now_ms, state) = (self.now_ms, &*self.state);
+        let drain = state.host(name).and_then(|host| host.drain.as_ref());
+        let verdict = match drain.is_some_and(|drain| drain.ignore_ceph) && state.is_gated_by_ceph(name) {
+            true => "Ceph was not asked whether it needs the host",
+            false => "it is safe to switch it off or to reboot it",
+        };
         let data = match state.feature_level >= HOST_DATA {
             true => describe_data_on(state, name),
             false => String::new(),
         };
         let message = match &why {
             None if !data.is_empty() => {
-                format!(
-                    "{name} is drained: it is safe to switch it off or to reboot it, but it still has {data}"
-                )
+                format!("{name} is drained: {verdict}, but it still has {data}")
             }
-            None => format!("{name} is drained: it is safe to switch it off or to reboot it"),
+            None => format!("{name} is drained: {verdict}"),
             Some(why) => format!("the drain of {name} failed: {}", why.message),
         };
         let (phase, kind) = match &why {
             None => (DrainPhase::Empty, "host.empty"),
             Some(_) => (DrainPhase::Failed, "host.drain_failed"),
         };
-        if let Some(drain) = self.known_host("host", name)?.drain.as_mut() {
+        if let Some(drain) = self.drain_mut(name) {
             drain.set_phase(phase);
             (drain.reason, drain.changed_ms) = (why, now_ms);
             (drain.remaining_data, drain.data_obstacle) = (data, None);
+            drain.ceph_cleared &= phase == DrainPhase::Empty;
+            drain.ceph_obstacle = None;
         }
         self.host_event(kind, name, message);
-        self.restart_stopped_vms(name);
-        Ok(self.host_response(name))
     }
 
     /// Starts the VMs again that were shut down only for the drain: on another host, or here after the host is

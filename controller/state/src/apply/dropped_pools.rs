@@ -11,7 +11,7 @@ use crate::levels::HOST_DATA;
 use crate::state::State;
 use crate::state::index::By;
 use crate::storage::host_data::{Item, items_on};
-use crate::storage::local_pools::{dropped_by, named_pools, pools_lost_with};
+use crate::storage::local_pools::{dropped_by, named_pools, offers_forgotten_pool, pools_lost_with};
 use crate::storage::snapshots::files_id;
 
 /// `Host.dropped_pools` after the host has registered with `spec`.
@@ -30,8 +30,10 @@ pub(super) fn dropped_pools(state: &State, spec: &HostSpec) -> Vec<String> {
             || !state.snapshots.tagged(By::Pool, pool).is_empty()
             || !state.removals.tagged((), pool).is_empty()
     };
+    let known = state.host(&spec.name);
+    let is_on_ceph = |pool: &str| known.is_some_and(|known| offers_forgotten_pool(state, known, pool));
     let own = pools_lost_with(state, &spec.name).into_iter();
-    own.filter(|&pool| !named.contains(pool) && is_used(pool))
+    own.filter(|&pool| !named.contains(pool) && is_used(pool) && !is_on_ceph(pool))
         .map(str::to_owned)
         .collect()
 }

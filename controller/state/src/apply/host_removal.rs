@@ -26,6 +26,10 @@ impl Tx<'_> {
     pub(super) fn remove_host(&mut self, asked: &RemoveHostRequest) -> Applied {
         let (caller, name) = (self.caller, &asked.name);
         if self.state.host(name).is_none() && self.state.removed_ms(name).is_some() {
+            // A cluster restore may have ended the removal of the host's daemons.
+            if !asked.keep_record {
+                self.remove_host_from_ceph(name);
+            }
             return Ok(already_removed(name));
         }
         if !self.known_host("name", name)?.stray_runs.is_empty() {
@@ -55,6 +59,7 @@ impl Tx<'_> {
         }
         let message = format!("{caller} removed {name}: its certificate is no longer accepted");
         self.host_event("host.removed", name, message);
+        self.remove_host_from_ceph(name);
         Ok(answer)
     }
 

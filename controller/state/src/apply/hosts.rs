@@ -155,6 +155,7 @@ impl Tx<'_> {
             };
             host.set_state(HostState::Up);
             self.state.hosts.insert(name.clone(), host);
+            self.refresh_ceph_of(&name);
             self.host_event("host.registered", &name, format!("{name} joined"));
             return Ok(self.host_response(&name));
         };
@@ -174,6 +175,7 @@ impl Tx<'_> {
         host.tunnel = last_tunnel(self.state.feature_level, &host.tunnel, &spec);
         (host.spec, host.dropped_pools) = (Some(spec), dropped_pools);
         host.changed_ms = self.now_ms;
+        self.refresh_ceph_of(&name);
         self.host_event(
             "host.changed",
             &name,

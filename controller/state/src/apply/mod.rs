@@ -6,7 +6,7 @@
 //! `quarantine`, `vms`, `restarts`, `crashes`, `changes`, `boot`, `availability`, `devices`, `memory`, `volumes`, `volume_moves`, `networks`,
 //! `snapshots`, `restores`, `migrations`, `recovery`, `adoption`, `pools`, `pool_reports`, `conflicts`, `vm_uuids`, `access`, `join_tokens`,
 //! `autostart`, `cluster_shutdown`, `failed_starts`, `settings`, `revocations`, `operations`, `renames`,
-//! `volume_adoption`, `witnesses`, `firewall`, `backups`; `authorization` checks the caller,
+//! `volume_adoption`, `witnesses`, `firewall`, `backups`, `ceph`; `authorization` checks the caller,
 //! `quotas` rolls back a command that exceeds a quota, and `audit` writes the audit log.
 
 mod access;
@@ -20,6 +20,7 @@ mod bmc;
 mod bmc_checks;
 mod bmc_identity;
 mod boot;
+mod ceph;
 mod changes;
 mod clock;
 mod cluster_shutdown;

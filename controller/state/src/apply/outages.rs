@@ -1,16 +1,17 @@
 //! Applies the commands of an evacuation, other than its migrations. `evacuation` plans these commands.
 
 use drover_proto::Code;
-use drover_proto::v1::{EvacuateVm, NoteOutage, NoteStrandedVm, Vm, VmState};
+use drover_proto::v1::{EvacuateVm, NoteOutage, NoteStrandedVm, Reason, Vm, VmState};
 
 use super::restarts::explain_restart;
 use super::{Applied, Tx, bounded, reason};
 use crate::hosts::fencing::relies_on_bmc;
 use crate::hosts::outages::{is_outage, may_end_run};
+use crate::levels::POOL_STALLS;
 use crate::scheduling::placement::select_host;
 use crate::state::{epoch_of, host_of, spec_of};
 use crate::storage::snapshots::start_purpose;
-use crate::vms::checks::{stale_epoch, wrong_vm_state};
+use crate::vms::checks::{awaits_first_report, stale_epoch, wrong_vm_state};
 
 impl Tx<'_> {
     pub(super) fn note_outage(&mut self, note: &NoteOutage) -> Applied {
@@ -38,9 +39,18 @@ impl Tx<'_> {
         Ok(self.host_response(name))
     }
 
+    /// Records why a running VM cannot leave its host, or whether a starting VM waits for Ceph.
     pub(super) fn note_stranded_vm(&mut self, note: &NoteStrandedVm) -> Applied {
         let name = &note.vm;
         let vm = self.vm_at_epoch(name, note.expected_epoch)?;
+        if self.state.feature_level >= POOL_STALLS && awaits_first_report(vm) {
+            let is_stall = |why: &Reason| why.code == Code::PoolStalled.as_str();
+            if vm.reason.iter().chain(&note.reason).all(is_stall) {
+                let why = note.reason.as_ref().map(|why| self.proposed(why));
+                self.vm_mut(name).reason = why;
+            }
+            return Ok(self.vm_response(name, true));
+        }
         let has_outage = self
             .state
             .host(host_of(vm))

@@ -1,5 +1,5 @@
 //! Adds and removes pools on Ceph. The state has only the paths of the configuration and the keyring: the files are on the
-//! hosts, so no key is in the log, a backup or a response.
+//! hosts, so no key is in the log, a backup or a response. Only the managed Ceph has its keys in the state.
 
 use drover_proto::v1::{AddPoolRequest, CephPool, CommandResponse, RemovePoolRequest, SnapshotPhase};
 use drover_proto::{ApiError, Code};
@@ -8,6 +8,7 @@ use super::{Applied, Tx, applied};
 use crate::fields::{self, invalid, quoted};
 use crate::hosts::has_pool;
 use crate::limits::CEPH_POOLS_MAX;
+use crate::storage::ceph::has_managed_settings;
 
 /// Longest path of a file, bytes.
 const PATH_BYTES_MAX: usize = 512;
@@ -91,16 +92,31 @@ impl Tx<'_> {
             );
             return Err(invalid("namespace", message));
         }
+        if let Some(managed) = self
+            .state
+            .managed_pool_name()
+            .filter(|_| has_managed_settings(&pool))
+        {
+            let message = format!("pool {managed} has the same settings; use it, or give {name} a namespace");
+            return Err(ApiError::new(Code::PoolExists, message).field("rbd_pool"));
+        }
+        self.insert_pool("name", &pool)?;
+        Ok(answer(pool))
+    }
+
+    /// Stores a pool whose name is free, unless the cluster has too many.
+    pub(super) fn insert_pool(&mut self, field: &str, pool: &CephPool) -> Result<(), ApiError> {
+        let name = &pool.name;
         if self.state.ceph_pools.len() >= CEPH_POOLS_MAX {
             let message = format!(
                 "the cluster has {CEPH_POOLS_MAX} Ceph pools, the maximum: {name} cannot be added; remove one first"
             );
-            return Err(invalid("name", message));
+            return Err(invalid(field, message));
         }
         self.state.ceph_pools.insert(name.clone(), pool.clone());
         let message = format!("{} added {name} on the Ceph pool {}", self.caller, pool.rbd_pool);
         self.event("pool.added", format!("pool/{name}"), message);
-        Ok(answer(pool))
+        Ok(())
     }
 
     pub(super) fn remove_pool(&mut self, RemovePoolRequest { name, .. }: &RemovePoolRequest) -> Applied {
@@ -137,6 +153,9 @@ impl Tx<'_> {
                 "the data of deleted volumes or snapshots is still being removed from pool {name}; try again later"
             ));
         }
+        if is_offered {
+            self.check_no_flags_need(name)?;
+        }
         let left = self.state.removals.iter().filter(|(_, pool)| *pool == name);
         let left: Vec<String> = left
             .map(|((volume, content), _)| format!("{volume}.{content}"))
@@ -158,6 +177,7 @@ impl Tx<'_> {
             );
         }
         self.event("pool.removed", format!("pool/{name}"), message);
+        self.remove_pool_from_ceph(name);
         Ok(answer(pool))
     }
 }

@@ -322,6 +322,9 @@ impl Tx<'_> {
                 bmc.found_off = false;
             }
             (host.unreachable, host.fenced_ms) = (None, 0);
+            if let Some(drain) = &mut host.drain {
+                (drain.ceph_cleared, drain.ceph_obstacle) = (false, None);
+            }
             // Drains in progress were interrupted when the controllers were lost.
             if let Some(drain) = host
                 .drain
@@ -348,6 +351,8 @@ impl Tx<'_> {
         self.assign_uuids();
         self.end_restored_operations();
         self.end_restored_backup_tasks();
+        self.end_restored_ceph_removals();
+        self.withdraw_restored_clearance();
         let names: Vec<String> = self.state.vms.keys().cloned().collect();
         for name in names {
             if self.state.restored_backup.is_some() {

@@ -106,9 +106,12 @@ pub(crate) fn without_peers(state: &State, host: &str) -> HostDesired {
             ..VmRef::default()
         })
         .collect();
+    // Agents derive the managed pool from `ceph`. Older ones could not use it, and never see it.
+    let managed_pool = state.managed_pool_name();
     let (ceph_pools_with_layout, ceph_pools) = state
         .ceph_pools
         .values()
+        .filter(|pool| Some(pool.name.as_str()) != managed_pool)
         .cloned()
         .partition(|pool| pool.has_layout());
     HostDesired {
@@ -116,6 +119,8 @@ pub(crate) fn without_peers(state: &State, host: &str) -> HostDesired {
         stopping,
         ceph_pools,
         ceph_pools_with_layout,
+        ceph: state.ceph_client(),
+        runs_ceph: state.is_gated_by_ceph(host),
         jobs: jobs::jobs_of(state, host),
         offers: jobs::offers_of(state, host),
         gateways: state.gateways_on(host),

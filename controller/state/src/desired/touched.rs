@@ -20,7 +20,7 @@ use crate::storage::transfers::Route;
 pub enum Topic {
     /// Includes all other topics.
     Everything,
-    /// Hosts, the policy, the witnesses, a grace period, a recovery or a cluster shutdown.
+    /// Hosts, the policy, the witnesses, the records about Ceph, a grace period, a recovery or a cluster shutdown.
     Cluster,
     /// A change that may affect VMs that are waiting for a host.
     Starts,
@@ -87,6 +87,7 @@ pub(crate) fn touched(before: &State, after: &mut State) -> BTreeSet<Topic> {
     };
     if common(before) != common(after)
         || before.ceph_pools != after.ceph_pools
+        || has_new_desired_ceph(before, after)
         || before.controller_links != after.controller_links
     {
         return [Topic::Everything].into();
@@ -114,6 +115,34 @@ pub(crate) fn touched(before: &State, after: &mut State) -> BTreeSet<Topic> {
     topics
 }
 
+fn has_new_ceph(before: &State, after: &State) -> bool {
+    before.ceph.revision != after.ceph.revision
+}
+
+/// Whether any host's desired state says something else about Ceph.
+fn has_new_desired_ceph(before: &State, after: &State) -> bool {
+    let has_new_gate = |host: &String| before.is_gated_by_ceph(host) != after.is_gated_by_ceph(host);
+    has_new_ceph(before, after)
+        && (before.ceph_client() != after.ceph_client()
+            || before.managed_pool_name() != after.managed_pool_name()
+            || after.hosts.keys().any(has_new_gate))
+}
+
+/// Whether the Ceph gate's decisions about the host's drain have changed.
+fn has_new_clearance(before: &State, after: &State, host: &str) -> bool {
+    let [old, new] = [before, after].map(|state| {
+        let drain = state.host(host).and_then(|host| host.drain.as_ref());
+        drain.map_or((false, false, None), |drain| {
+            (
+                drain.ignore_ceph,
+                drain.ceph_cleared,
+                drain.ceph_obstacle.as_ref(),
+            )
+        })
+    });
+    old != new
+}
+
 fn has_new_policies(before: &State, after: &State) -> bool {
     !before.firewall_policies.is_shared_with(&after.firewall_policies)
 }
@@ -128,6 +157,7 @@ fn has_new_cluster_addresses(before: &State, after: &State, changes: &Changes) -
     };
     let may_differ = !changes.hosts.is_empty()
         || before.controllers != after.controllers
+        || has_new_ceph(before, after)
         || has_new_backup_settings(before, after)
         || changes.volumes.iter().any(is_export);
     may_differ
@@ -152,7 +182,13 @@ fn has_new_backup_settings(before: &State, after: &State) -> bool {
 }
 
 fn tasks(before: &State, after: &State, changes: &Changes) -> BTreeSet<Topic> {
+    let ceph = has_new_ceph(before, after)
+        || changes
+            .hosts
+            .iter()
+            .any(|host| has_new_clearance(before, after, host));
     let cluster = !changes.hosts.is_empty()
+        || ceph
         || (before.policy, before.mass_loss) != (after.policy, after.mass_loss)
         || !before.recovery.is_shared_with(&after.recovery)
         || !before.shutdown.is_shared_with(&after.shutdown)
@@ -163,6 +199,7 @@ fn tasks(before: &State, after: &State, changes: &Changes) -> BTreeSet<Topic> {
         .iter()
         .any(|name| concerns_planning(before.vm(name), after.vm(name)))
         || has_new_policies(before, after)
+        || ceph
         || !changes.volumes.is_empty()
         || !changes.networks.is_empty()
         || !changes.migrations.is_empty()
@@ -173,6 +210,7 @@ fn tasks(before: &State, after: &State, changes: &Changes) -> BTreeSet<Topic> {
         cluster.then_some(Topic::Cluster),
         (objects && (has_vms(VmBy::Waiting) || has_vms(VmBy::Lost))).then_some(Topic::Starts),
         (objects && !after.hosts.tagged(By::Task, "").is_empty()).then_some(Topic::Drains),
+        ceph.then_some(Topic::Drains),
         (!changes.migrations.is_empty()).then_some(Topic::Migrations),
         (!changes.operations.is_empty()).then_some(Topic::Operations),
         concerns_backups(before, after, changes).then_some(Topic::Backups),

@@ -75,6 +75,8 @@ pub(crate) struct Problem {
     pub(crate) text: String,
     /// See `PoolStatus.unresponsive`.
     pub(crate) unresponsive: bool,
+    /// See `PoolStatus.stalled`.
+    pub(crate) stalled: bool,
 }
 
 /// The host's lost resources. `pools` is from its last heartbeat; `uplinks` are those of the cluster's networks.
@@ -85,8 +87,15 @@ pub(crate) fn lost_resources(
 ) -> BTreeMap<Resource, Problem> {
     let mut lost = BTreeMap::new();
     for pool in pools.into_iter().filter(|pool| !pool.problem.is_empty()) {
-        let (text, unresponsive) = (pool.problem, pool.unresponsive);
-        lost.insert(Resource::Pool(pool.name), Problem { text, unresponsive });
+        let (text, unresponsive, stalled) = (pool.problem, pool.unresponsive, pool.stalled);
+        lost.insert(
+            Resource::Pool(pool.name),
+            Problem {
+                text,
+                unresponsive,
+                stalled,
+            },
+        );
     }
     for (name, text) in host
         .networking
@@ -98,8 +107,15 @@ pub(crate) fn lost_resources(
             _ => Resource::Bridge(name.to_owned()),
         };
         if uplinks.contains(&uplink) && !uplink.is_offered_by(host) {
-            let (text, unresponsive) = (text.to_owned(), false);
-            lost.insert(uplink, Problem { text, unresponsive });
+            let (text, unresponsive, stalled) = (text.to_owned(), false, false);
+            lost.insert(
+                uplink,
+                Problem {
+                    text,
+                    unresponsive,
+                    stalled,
+                },
+            );
         }
     }
     lost

@@ -6,9 +6,10 @@ use std::net::Ipv4Addr;
 use crate::networks::addresses::machine_addresses;
 use crate::state::State;
 use crate::state::index::By;
+use crate::storage::ceph::all_daemons;
 
-/// The public addresses of hosts, controllers, BMCs, NBD servers and backup stores, sorted. The state cannot resolve a
-/// server's name, and does not know the servers behind a pool.
+/// The public addresses of hosts, controllers, BMCs, NBD servers, backup stores and recorded Ceph daemons, sorted. The
+/// state cannot resolve a server's name, and does not know the other servers behind a pool.
 pub(crate) fn cluster_addresses(state: &State) -> Vec<String> {
     let bmcs = state
         .hosts()
@@ -17,7 +18,8 @@ pub(crate) fn cluster_addresses(state: &State) -> Vec<String> {
     let exports = state.volumes.find(By::Export, "").map(|volume| &volume.export);
     let stores = state.backup_stores().map(|store| &store.url);
     let servers = bmcs.chain(exports).chain(stores).filter_map(|url| server_of(url));
-    let all = servers.chain(machine_addresses(state));
+    let daemons = all_daemons(state.ceph()).filter_map(|daemon| daemon.address.parse::<Ipv4Addr>().ok());
+    let all = servers.chain(daemons).chain(machine_addresses(state));
     let public: BTreeSet<Ipv4Addr> = all.filter(|ip| !ip.is_private() && !ip.is_loopback()).collect();
     public.iter().map(ToString::to_string).collect()
 }

@@ -109,7 +109,7 @@ fn needs<'a>(state: &'a State, command: &'a K) -> Vec<Need<'a>> {
         | K::StartCluster(_) | K::SetVmAvailability(_) | K::RequestPostCopy(_) | K::AddPool(_) | K::CreateVolume(_)
         | K::CreateNetwork(_) | K::AddBackupStore(_) | K::SetBackupPolicy(_) | K::DeleteBackupPolicy(_)
         | K::CreateFirewallPolicy(_) | K::SetFirewallPolicy(_) | K::DeleteFirewallPolicy(_) | K::RemovePortForward(_)
-        | K::SetHostBridges(_) | K::SetVolumeBackup(_)
+        | K::SetHostBridges(_) | K::SetVolumeBackup(_) | K::JoinCeph(_) | K::RemoveCephDisk(_)
         // Reports of hosts and steps of the leader, which advance the operations.
         | K::InitCluster(_) | K::RegisterHost(_) | K::UpdateHost(_) | K::HostDown(_) | K::HostUp(_)
         | K::NoteUnreachable(_) | K::RaiseFeatureLevel(_) | K::Batch(_) | K::NoteDrain(_) | K::NoteDataObstacle(_)
@@ -124,7 +124,7 @@ fn needs<'a>(state: &'a State, command: &'a K) -> Vec<Need<'a>> {
         | K::ExpireOperation(_) | K::RecordImage(_) | K::ReportImageRemoval(_) | K::NoteClusterBackup(_)
         | K::AdvanceBackupPolicy(_) | K::ScheduleBackup(_) | K::StartBackupTask(_) | K::ReportBackupJob(_)
         | K::EndBackupTask(_) | K::EndDrain(_) | K::FailOverVm(_) | K::ExpireRuns(_) | K::NoteBackupStore(_)
-        | K::AnnounceBackupProblems(_)
+        | K::AnnounceBackupProblems(_) | K::NoteCeph(_) | K::AdvanceCephGate(_)
         => Vec::new(),
     }
 }

@@ -350,6 +350,12 @@ fn of_drain(cluster: &State, host: &str, drain: &Drain, progress: Progress<'_>) 
             waits_for: noted,
         });
     }
+    if let Some(last) = steps.last_mut()
+        && drain.ceph_obstacle.is_some()
+        && (last.waits_for.is_none() || cluster.drain_awaits_only_ceph(host))
+    {
+        last.waits_for.clone_from(&drain.ceph_obstacle);
+    }
     OperationRecord {
         id: drain_id(host),
         kind: "drain".to_owned(),

@@ -11,6 +11,8 @@ pub fn action_and_subject(kind: &Kind) -> (&'static str, String) {
         Kind::ForgetController(of) if of.name.is_empty() => (kind.name(), format!("controller/{}", of.id)),
         Kind::ForgetController(_) => ("RemoveController", kind.subject()),
         Kind::UpdateHost(_) => ("RegisterHost", kind.subject()),
+        Kind::DrainHost(of) if of.ignore_ceph => ("DrainHostIgnoringCeph", kind.subject()),
+        Kind::RemoveHost(of) if of.ignore_ceph => ("RemoveHostIgnoringCeph", kind.subject()),
         // The subject of a clone request is the new VM, not the source.
         Kind::RestoreVm(of) if !of.clone.is_empty() => (kind.name(), format!("vm/{}", of.clone)),
         Kind::CreateToken(of) if of.token.as_ref().is_some_and(|token| token.session) => {

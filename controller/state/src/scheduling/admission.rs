@@ -37,8 +37,7 @@ fn is_open(host: &Host) -> bool {
 }
 
 fn capacity_mib(host: &Host) -> u64 {
-    let capacity = host.spec.as_ref().and_then(|spec| spec.capacity);
-    capacity.map_or(0, |capacity| capacity.memory_mib)
+    host.guest_capacity().memory_mib
 }
 
 /// Which hosts a simulation loses first.

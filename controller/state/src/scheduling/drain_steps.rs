@@ -23,6 +23,7 @@ use crate::scheduling::cordons::is_rebooting;
 use crate::scheduling::drain::{leave_order, migrations_at_once};
 use crate::scheduling::drain_advice;
 use crate::scheduling::drain_data::{DataDrain, Outlook};
+use crate::scheduling::drain_end::{check_ceph_agrees, migration_involving};
 use crate::scheduling::placement::{Purpose, select_host_among};
 use crate::state::{State, epoch_of, host_of, occupies};
 use crate::storage::host_data::{describe_data_on, has_files};
@@ -92,18 +93,11 @@ impl HostDrain<'_> {
             return self.end(Some(ApiError::new(Code::HostDown, "the host was lost")));
         }
         let vms = leave_order(self.state, self.host);
-        // A VM may be migrating to this host, or still be fetching post-copy pages from it.
-        let touches = |migration: &&Migration| migration.from == self.host || migration.to == self.host;
-        let under_way = self.state.active_migrations().find(touches);
-        let on_host = self.state.vms_on(self.host);
-        let rebooting: Vec<&Vm> = on_host
-            .filter(|vm| is_rebooting(self.state, vm, self.host))
-            .collect();
+        if vms.is_empty() && self.state.drain_awaits_only_ceph(self.host) {
+            return self.plan_end();
+        }
         let has_data = self.drain.with_data && has_files(self.state, self.host);
         let awaited = self.state.check_drain_may_end(self.host).err().map(Reason::from);
-        if vms.is_empty() && rebooting.is_empty() && under_way.is_none() && !has_data && awaited.is_none() {
-            return self.end(None);
-        }
         if let Some(vm) = vms.iter().find(|vm| self.has_ignored_users_shutdown(vm)) {
             return Some(Kind::ForceOffVm(ForceOffVm {
                 vm: name_of(vm).to_owned(),
@@ -118,10 +112,12 @@ impl HostDrain<'_> {
             if self.awaits_shutdowns() {
                 return None;
             }
-            let late = [vms, rebooting].concat();
+            let on_host = self.state.vms_on(self.host);
+            let rebooting = on_host.filter(|vm| is_rebooting(self.state, vm, self.host));
+            let late: Vec<&Vm> = vms.into_iter().chain(rebooting).collect();
             return self.end(Some(ApiError::new(
                 Code::DeadlineExceeded,
-                self.explain_delay(&late, under_way),
+                self.explain_delay(&late, migration_involving(self.state, self.host)),
             )));
         }
         // Without data, the only obstacle is the list of awaited operations. Update the list when operations end.
@@ -132,6 +128,21 @@ impl HostDrain<'_> {
             return Some(note);
         }
         self.plan_moves(&vms, has_data, awaited)
+    }
+
+    /// Ends the drain of an empty host once Ceph agrees, or fails it at its deadline.
+    fn plan_end(&self) -> Option<Kind> {
+        let Err(fault) = check_ceph_agrees(self.state, self.host) else {
+            return self.end(None);
+        };
+        // A host whose guests are shut down at the deadline becomes empty only after it. The gate may then use the rest of the
+        // guests' time, until it lets them start again or releases the permit.
+        let is_deciding =
+            self.drain.vms.iter().any(|entry| entry.stopped) || self.state.ceph().has_permit(self.host);
+        if self.now_ms < self.drain.deadline_ms || (is_deciding && self.awaits_shutdowns()) {
+            return self.note_obstacle(None);
+        }
+        self.end(Some(fault))
     }
 
     /// Plans the next migration, or else the next data move, or else handles stuck VMs and data. `awaited` names the

@@ -7,6 +7,7 @@ pub(crate) mod cordons;
 pub mod drain;
 mod drain_advice;
 mod drain_data;
+pub(crate) mod drain_end;
 pub mod drain_steps;
 pub mod evacuation;
 pub(crate) mod failover;

@@ -352,7 +352,7 @@ fn check_pin(spec: &VmSpec, purpose: Purpose<'_>, host: &Host) -> Result<(), Api
 
 /// Checks that the VM's memory fits. Returns the host's free and total memory, in MiB.
 fn check_memory(spec: &VmSpec, host: &Host, usage: Usage) -> Result<(u64, u64), ApiError> {
-    let total = capacity_of(host).memory_mib;
+    let total = host.guest_capacity().memory_mib;
     let free = total.saturating_sub(usage.memory_mib);
     if spec.memory_mib > free {
         let message = text![
@@ -367,7 +367,7 @@ fn check_memory(spec: &VmSpec, host: &Host, usage: Usage) -> Result<(u64, u64), 
 
 /// Checks that the VM's vCPUs fit. Returns the host's free and total vCPUs.
 fn check_vcpus(spec: &VmSpec, host: &Host, usage: Usage) -> Result<(u32, u32), ApiError> {
-    let cpus = capacity_of(host).cpus;
+    let cpus = host.guest_capacity().cpus;
     let total = cpus.saturating_mul(VCPUS_PER_CPU_MAX);
     let free = total.saturating_sub(usage.vcpus);
     if spec.vcpus > free {
@@ -390,13 +390,6 @@ pub(crate) fn check_added_vcpus(state: &State, host: &Host, added: u32) -> Resul
         ..VmSpec::default()
     };
     check_vcpus(&more, host, state.usage(host_name(host))).map(drop)
-}
-
-fn capacity_of(host: &Host) -> HostCapacity {
-    host.spec
-        .as_ref()
-        .and_then(|spec| spec.capacity)
-        .unwrap_or_default()
 }
 
 /// [`check_capacity`] for the VM and the affinity members that will follow it.
@@ -465,7 +458,7 @@ fn check_capacity(spec: &VmSpec, host: &Host, usage: Usage) -> Result<Score, Api
 
 /// The score of a host that meets all preferences; `None` if it lacks memory or vCPUs.
 fn capacity_score(spec: &VmSpec, host: &Host, usage: Usage) -> Option<Score> {
-    let HostCapacity { cpus, memory_mib } = capacity_of(host);
+    let HostCapacity { cpus, memory_mib } = host.guest_capacity();
     let memory_left = memory_mib
         .saturating_sub(usage.memory_mib)
         .checked_sub(spec.memory_mib)?;

@@ -5,19 +5,19 @@ use std::collections::BTreeMap;
 
 use drover_proto::firewall::POLICIES_MAX;
 use drover_proto::v1::{
-    ClusterClock, Lineage, Policy, Removal, RequestRecord, Revocations, StateSnapshot, StoredBackups,
-    StoredOperation, VmRef,
+    CephCluster, ClusterClock, Lineage, Policy, Removal, RequestRecord, Revocations, StateSnapshot,
+    StoredBackups, StoredCeph, StoredOperation, VmRef,
 };
 use prost::Message;
 
 use crate::desired::touched::Topic;
 use crate::levels::FEATURE_LEVEL;
 use crate::limits::{
-    AUDIT_MAX, BACKUP_POLICIES_MAX, BACKUP_STORES_MAX, CEPH_POOLS_MAX, CONTROLLERS_AWAITED_MAX, EVENTS_MAX,
-    HOSTS_MAX, JOIN_TOKENS_MAX, NETWORKS_MAX, OPERATION_STEPS_MAX, OPERATIONS_ACTIVE_MAX,
-    OPERATIONS_ENDED_MAX, QUOTAS_MAX, REMOVALS_MAX, REMOVED_HOSTS_MAX, REQUESTS_MAX, RETIRED_MAX,
-    REVOCATIONS_MAX, REVOKED_CONTROLLERS_MAX, SNAPSHOT_BYTES_MAX, SNAPSHOTS_MAX, TOKENS_MAX, USERS_MAX,
-    VMS_MAX, VOLUMES_MAX,
+    AUDIT_MAX, BACKUP_POLICIES_MAX, BACKUP_STORES_MAX, CEPH_DAEMONS_MAX, CEPH_POOLS_MAX,
+    CONTROLLERS_AWAITED_MAX, EVENTS_MAX, HOSTS_MAX, JOIN_TOKENS_MAX, NETWORKS_MAX, OPERATION_STEPS_MAX,
+    OPERATIONS_ACTIVE_MAX, OPERATIONS_ENDED_MAX, QUOTAS_MAX, REMOVALS_MAX, REMOVED_HOSTS_MAX, REQUESTS_MAX,
+    RETIRED_MAX, REVOCATIONS_MAX, REVOKED_CONTROLLERS_MAX, SNAPSHOT_BYTES_MAX, SNAPSHOTS_MAX, TOKENS_MAX,
+    USERS_MAX, VMS_MAX, VOLUMES_MAX,
 };
 use crate::operations::kinds::{action_named, kind_named};
 use crate::state::backups::Backups;
@@ -76,6 +76,7 @@ impl State {
             epoch_floor: self.epoch_floor,
             volumes: self.volumes.values().cloned().collect(),
             ceph_pools: self.ceph_pools.values().cloned().collect(),
+            ceph: Some(self.ceph().clone()).filter(|ceph| *ceph != StoredCeph::default()),
             networks: self.networks.values().cloned().collect(),
             snapshots: self.snapshots.values().cloned().collect(),
             next_snapshot: self.next_snapshot,
@@ -190,6 +191,7 @@ impl State {
                 Some(pool.name.clone())
             })?
             .into(),
+            ceph: checked_ceph(snapshot.ceph.unwrap_or_default())?.into(),
             networks: Table::from_iter(keyed(snapshot.networks, NETWORKS_MAX, "networks", |network| {
                 Some(network.name.clone())
             })?),
@@ -311,6 +313,23 @@ fn checked_revocations(list: Revocations) -> Result<Revocations, DecodeError> {
     let is_valid = list.entries.len() <= REVOCATIONS_MAX + REVOKED_CONTROLLERS_MAX + 1
         && list.entries.is_sorted_by(|a, b| a.subject < b.subject);
     is_valid.then_some(list).ok_or(DecodeError::List("revocations"))
+}
+
+fn checked_ceph(ceph: StoredCeph) -> Result<StoredCeph, DecodeError> {
+    let is_well_formed = |cluster: &CephCluster| {
+        cluster.daemons.len().max(cluster.flagged_osds.len()) <= CEPH_DAEMONS_MAX
+            && cluster.pools.len() <= CEPH_POOLS_MAX
+            && cluster
+                .daemons
+                .is_sorted_by(|a, b| (a.kind, &a.id) < (b.kind, &b.id))
+            && cluster.flagged_osds.is_sorted_by(|a, b| a < b)
+            && cluster.pools.is_sorted_by(|a, b| a < b)
+    };
+    // Only the managed Ceph can be without a pool.
+    let is_valid = ceph.clusters.len() <= CEPH_POOLS_MAX + 1
+        && ceph.clusters.is_sorted_by(|a, b| a.fsid < b.fsid)
+        && ceph.clusters.iter().all(is_well_formed);
+    is_valid.then_some(ceph).ok_or(DecodeError::List("Ceph records"))
 }
 
 fn operations_of(list: Vec<StoredOperation>, last: u64) -> Result<Table<u64, StoredOperation>, DecodeError> {

@@ -4,7 +4,9 @@
 //! Versions word events and reasons differently, and newer ones record more. A newer version must not add events below
 //! its feature level, though, because volume content IDs come from event numbers.
 
-use drover_proto::v1::{Host, HostSpec, Migration, Snapshot, StateSnapshot, Vm, Volume};
+use drover_proto::v1::{
+    CephPermit, Host, HostSpec, Migration, Snapshot, StateSnapshot, StoredCeph, Vm, Volume,
+};
 use prost::Message;
 
 use crate::state::State;
@@ -33,10 +35,23 @@ impl State {
             firewall_policies: self.firewall_policies.values().cloned().collect(),
             authority: self.authority.clone(),
             revocations: Some(self.revocations().clone()).filter(|list| !list.entries.is_empty()),
+            ceph: ceph(self.ceph()),
             ..StateSnapshot::default()
         }
         .encode_to_vec()
     }
+}
+
+fn ceph(ceph: &StoredCeph) -> Option<StoredCeph> {
+    let essentials = StoredCeph {
+        identity: ceph.identity.clone(),
+        permit: ceph.permit.as_ref().map(|permit| CephPermit {
+            host: permit.host.clone(),
+            ..CephPermit::default()
+        }),
+        ..StoredCeph::default()
+    };
+    (essentials != StoredCeph::default()).then_some(essentials)
 }
 
 fn host(host: &Host) -> Host {

@@ -29,8 +29,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use drover_proto::v1::{
     AuditRecord, Authority, AwaitedController, BmcLogin, CephPool, ClusterClock, ClusterShutdown, Event,
     Host, HostState, JoinToken, LeaseChange, Lineage, MassLoss, Migration, MigrationPhase, Network, Policy,
-    Quota, Recovery, RemovedHost, Restore, RestoredBackup, Revocations, Settings, Snapshot, StoredOperation,
-    Token, User, Vm, Volume, WitnessChoice, WitnessRef,
+    Quota, Recovery, RemovedHost, Restore, RestoredBackup, Revocations, Settings, Snapshot, StoredCeph,
+    StoredOperation, Token, User, Vm, Volume, WitnessChoice, WitnessRef,
 };
 use rpds::QueueSync;
 
@@ -52,6 +52,7 @@ pub struct State {
     pub(crate) vms: Table<String, Vm>,
     pub(crate) volumes: Table<String, Volume>,
     pub(crate) ceph_pools: CopyOnWrite<BTreeMap<String, CephPool>>,
+    pub(crate) ceph: CopyOnWrite<StoredCeph>,
     pub(crate) networks: Table<String, Network>,
     /// Firewall policies by name. Their member lists are not stored.
     pub(crate) firewall_policies: CopyOnWrite<firewall_policies::FirewallPolicies>,
@@ -158,6 +159,7 @@ impl Default for State {
             vms: Table::default(),
             volumes: Table::default(),
             ceph_pools: CopyOnWrite::default(),
+            ceph: CopyOnWrite::default(),
             networks: Table::default(),
             firewall_policies: CopyOnWrite::default(),
             snapshots: Table::default(),
@@ -274,9 +276,14 @@ impl State {
 
     /// Whether the removal of `host` has revoked its certificate that was issued at `issued_s`, in Unix seconds.
     pub fn is_host_certificate_revoked(&self, host: &str, issued_s: u64) -> bool {
-        self.removed_hosts.get(host).is_some_and(|removed| {
-            issued_s < removed.removed_ms / 1_000 || issued_s == removed.certificate_issued_s
-        })
+        self.host_certificate_revoked_ms(host, issued_s).is_some()
+    }
+
+    /// When the removal of `host` revoked its certificate of `issued_s`, in Unix milliseconds; `None` if it did not.
+    pub fn host_certificate_revoked_ms(&self, host: &str, issued_s: u64) -> Option<u64> {
+        let removed = self.removed_hosts.get(host)?;
+        let is_revoked = issued_s < removed.removed_ms / 1_000 || issued_s == removed.certificate_issued_s;
+        is_revoked.then_some(removed.removed_ms)
     }
 
     /// The lowest device model of the hosts that are up. All of them support VMs up to this model.

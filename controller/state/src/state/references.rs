@@ -31,6 +31,8 @@
 //! | move, removal, unplaced volume → the only host of a pool | the move ends; the removal is dropped; the volume gets another pool | |
 //! | drain → volume, snapshot | stays | by the number of the move |
 //! | network's gateway, BMC login, leader's leases → host | removed | |
+//! | maintenance permit, daemon of an unmanaged Ceph → host; Ceph → pool | removed | |
+//! | daemon of the managed Ceph → host | stays until the leader has removed the daemon from Ceph | the removal continues |
 //! | chosen witnesses, terms → host, controller | stays until the leader has replaced the witness | a new witness reports no silence from before its start |
 //! | join token, `removed_hosts` → host | stays | by time of the removal |
 //! | stopped VM, failed start, ended migration, snapshot, drain, cluster shutdown → host | history | |
@@ -147,6 +149,7 @@ pub fn broken_references(state: &State) -> Vec<String> {
     for host in state.bmc_logins.keys() {
         broken.unless(state.host(host).is_some(), "a BMC login", "host", host);
     }
+    broken.check_ceph(state);
     for (id, token) in state.tokens.iter() {
         broken.unless(
             state.user(&token.user).is_some(),
@@ -167,6 +170,20 @@ impl Broken {
         if !is_intact {
             self.0
                 .push(format!("{holder} refers to a missing or wrong {kind} {target}"));
+        }
+    }
+
+    fn check_ceph(&mut self, state: &State) {
+        if let Some(permit) = &state.ceph.permit {
+            self.unless(
+                state.host(&permit.host).is_some(),
+                "the maintenance permit",
+                "host",
+                &permit.host,
+            );
+        }
+        for pool in state.ceph.clusters.iter().flat_map(|cluster| &cluster.pools) {
+            self.unless(state.ceph_pools.contains_key(pool), "a Ceph", "pool", pool);
         }
     }
 

@@ -10,7 +10,7 @@ use drover_proto::pool_mark::kind_and_host;
 use drover_proto::v1::{Host, HostSpec, HostState, VmSpec};
 
 use crate::hosts::{has_pool, host_name};
-use crate::levels::LOCAL_POOLS;
+use crate::levels::{CEPH_ON_HOSTS, LOCAL_POOLS};
 use crate::state::State;
 
 /// The local pools that the host has declared and can use.
@@ -83,6 +83,19 @@ pub(crate) fn named_pools(host: &Host) -> BTreeSet<&str> {
         );
     }
     pools
+}
+
+/// Whether the host offers `pool` without having such a folder. In a restored cluster, this is a Ceph pool that the backup
+/// lacks. Older agents do not list their folders.
+pub(crate) fn offers_forgotten_pool(state: &State, host: &Host, pool: &str) -> bool {
+    let lacks_folder = |spec: &HostSpec| {
+        spec.supports_transfers && spec.configured_pools.iter().all(|folder| folder != pool)
+    };
+    state.feature_level() >= CEPH_ON_HOSTS
+        && state.lineage.restores > 0
+        && has_pool(host, pool)
+        && !is_local(state, pool)
+        && host.spec.as_ref().is_some_and(lacks_folder)
 }
 
 /// The pools that would be lost with the host, usable or not.

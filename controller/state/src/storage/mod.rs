@@ -1,5 +1,6 @@
 //! Volumes, pools, snapshots and images.
 
+pub(crate) mod ceph;
 pub(crate) mod clone_names;
 pub(crate) mod disk_snapshots;
 pub(crate) mod growth;

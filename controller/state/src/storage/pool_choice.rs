@@ -162,13 +162,17 @@ pub(crate) fn instead_of_default<'a>(state: &'a State, volume: &Volume) -> Optio
     if volume.pool != POOL_DEFAULT || state.hosts().any(|host| has_pool(host, POOL_DEFAULT)) {
         return None;
     }
+    // A volume must not silently lose its replication because no host reaches Ceph at the moment.
+    if state.managed_pool_name() == Some(POOL_DEFAULT) {
+        return None;
+    }
     let (usages, spreads) = (state.usages(), state.feature_level() >= LOCAL_POOLS);
     let ranked = state.hosts().filter_map(|host| {
         let spec = host.spec.as_ref()?;
         let image = spec.images.iter().find(|image| image.name == volume.image);
         let bytes = image.map_or_else(|| wanted_bytes(state, volume), |image| image.disk_bytes);
         let pool = HostPools::new(state, host).best(bytes, volume.size_bytes, LOCAL_KIND)?;
-        let memory_mib = spec.capacity.map_or(0, |has| has.memory_mib);
+        let memory_mib = host.guest_capacity().memory_mib;
         let used_mib = usages.get(host_name(host)).map_or(0, |usage| usage.memory_mib);
         let waiting = local_pools(host).map(|pool| u64::from(load(state, pool).unused_volumes));
         let shares = if spreads { 1 + waiting.sum::<u64>() } else { 1 };

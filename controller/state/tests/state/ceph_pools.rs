@@ -20,7 +20,7 @@ pub fn add(change: impl FnOnce(&mut AddPoolRequest)) -> Kind {
     Kind::AddPool(request)
 }
 
-fn remove(name: &str) -> Kind {
+pub fn remove(name: &str) -> Kind {
     Kind::RemovePool(RemovePoolRequest {
         request_id: String::new(),
         name: name.into(),

@@ -18,7 +18,7 @@ use crate::operations::{begin_operation, cancel, clone_vm, end_operation, settle
 use crate::recovery::formed_at_level;
 use crate::transfers::move_snapshot;
 use crate::volume_moves::move_to;
-use crate::{ceph_pools, join_tokens, quotas};
+use crate::{ceph_pools, ceph_support, join_tokens, quotas};
 
 /// Commands that only hosts and the leader send.
 pub const INTERNAL: &str = "\
@@ -30,7 +30,7 @@ pub const INTERNAL: &str = "\
     AdvanceMigration CommitHandover FinishMigration ForceOffVm EndSnapshotMove ReportSnapshot BeginRestore
     ReportVolume ExpireOperation RecordImage ReportImageRemoval NoteClusterBackup AdvanceBackupPolicy
     ScheduleBackup StartBackupTask ReportBackupJob EndBackupTask EndDrain FailOverVm PlaceVm GatherVolumes
-    DrainData NoteBackupStore AnnounceBackupProblems";
+    DrainData NoteBackupStore AnnounceBackupProblems NoteCeph AdvanceCephGate";
 /// Commands about controllers, certificates, lost hosts and cluster restores, none of which this cluster has.
 pub const ELSEWHERE: &str = "\
     AddController ForgetController SetAuthority RevokeCertificates RevokeController FenceHost ConfirmHostOff
@@ -273,6 +273,8 @@ let found = message!(PoolVolume, pool: "default", name: "found", files: [message
         (Kind::UpdateSettings(message!(UpdateSettingsRequest, team_images: true)), Configures),
         (ceph_pools::add(|pool| (pool.name, pool.rbd_pool) = ("ceph2".into(), "more".into())), Configures),
         (Kind::RemovePool(message!(RemovePoolRequest, name: "ceph1")), Configures),
+        (ceph_support::join(3, ceph_support::osd(3, v1::CephPhase::Ready)), Configures),
+        (ceph_support::remove_disk(3, |_| ()), Configures),
         (add_store(|_, store| (store.name, store.url) = ("near".into(), "rest:https://near.example/vms".into())), Configures),
         (Kind::RemoveBackupStore(message!(RemoveBackupStoreRequest, name: "far")), Configures),
         (set_policy(|policy| (policy.name, policy.store) = ("weekly".into(), "near".into())), Configures),

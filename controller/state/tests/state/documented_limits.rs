@@ -67,6 +67,8 @@ fn constants() -> Vec<(&'static str, u64)> {
         ("Snapshots of a VM", SNAPSHOTS_OF_VM_MAX as u64),
         ("Pools of a host", HOST_POOLS_MAX as u64),
         ("Ceph pools", CEPH_POOLS_MAX as u64),
+        ("Monitors and disks of a Ceph", CEPH_DAEMONS_MAX as u64),
+        ("Monitors of the managed Ceph", CEPH_MONITORS_MAX as u64),
         ("Images of a host", HOST_LIST_MAX as u64),
         ("Name of an image", IMAGE_NAME_BYTES_MAX as u64),
         ("Stores", BACKUP_STORES_MAX as u64),

@@ -10,8 +10,9 @@ use drover_proto::v1::{
 };
 use drover_proto::{ApiError, Code};
 use drover_state::evacuation::Planner;
-use drover_state::levels::EVACUATIONS;
+use drover_state::levels::{EVACUATIONS, POOL_STALLS};
 use drover_state::placement::{Purpose, select_host};
+use drover_state::start_queue::{Situation, Stalls, plan_with_stalls};
 use drover_state::{host_of, rows_visited};
 
 use crate::common::*;
@@ -25,6 +26,7 @@ enum Fault {
     PoolUnmounted,
     PoolHangs,
     PoolFull,
+    CephStalls,
 }
 
 struct World {
@@ -106,6 +108,7 @@ impl World {
                 Fault::PoolUnmounted | Fault::PoolHangs => {
                     (spec.pools, pool.problem) = (Vec::new(), "gone".into())
                 }
+                Fault::CephStalls => (pool.stalled, pool.problem) = (true, "silent".into()),
                 Fault::None | Fault::PoolFull => {}
             }
             self.c.ok(Kind::RegisterHost(spec));
@@ -306,8 +309,7 @@ fn leader_change_restarts_evacuation_timer_but_keeps_outage_record() {
     );
 }
 
-#[test]
-fn a_vm_whose_vmm_cannot_reach_ceph_restarts_elsewhere() {
+fn with_vm1_on_ceph() -> World {
     let mut world = World::at(EVACUATIONS);
     world.set(&HOSTS, Fault::PoolUnmounted);
     world
@@ -315,6 +317,84 @@ fn a_vm_whose_vmm_cannot_reach_ceph_restarts_elsewhere() {
         .ok(crate::ceph_pools::add(|pool| pool.name = "default".into()));
     world.set(&HOSTS, Fault::None);
     world.add("vm1", unchanged);
+    world
+}
+
+#[test]
+fn a_stall_causes_no_outage_even_if_hosts_notice_it_at_different_times() {
+    let mut world = with_vm1_on_ceph();
+    world.report_disk_problem();
+    for (stalled, seconds) in [(1, 25), (3, 600), (1, 25), (0, 25)] {
+        world.set(&HOSTS[..stalled], Fault::CephStalls);
+        world.set(&HOSTS[stalled..], Fault::None);
+        world.assert_stays_for(seconds);
+    }
+    assert_eq!(world.events("host.outage"), 0);
+}
+
+#[test]
+fn a_lone_stall_counts_towards_the_restart() {
+    let mut world = with_vm1_on_ceph();
+    world.abort_with = Some(Code::Stalled);
+    world.report_disk_problem();
+    world.set(&["host1"], Fault::CephStalls);
+    world.assert_stays_for(30);
+    world.set(&["host1"], Fault::PoolUnmounted);
+    world.assert_stays_for(30);
+    world.pass(1);
+    assert_eq!(world.run_of("vm1"), ("host1", VmState::Stopping));
+}
+
+fn allow_stall_code(world: &mut World) {
+    let raise = drover_proto::v1::RaiseFeatureLevel { level: POOL_STALLS };
+    world.c.ok(Kind::RaiseFeatureLevel(raise));
+}
+
+/// The host on which the only waiting VM starts while these hosts are stalled, or the code with which it waits.
+fn next_start(world: &World, stalled: &[&str]) -> Result<String, Code> {
+    let state = &world.c.state;
+    let stalls = Stalls::new(state, |host| {
+        Some(vec![PoolStatus {
+            stalled: stalled.contains(&host),
+            ..world.pools[host].clone()
+        }])
+    });
+    let situation = Situation {
+        now_ms: world.c.now_ms + 60_000,
+        is_responsive: &|host| state.host_is_up(host),
+        problems: &BTreeMap::new(),
+        starts_max: 1,
+    };
+    let mut plan = plan_with_stalls(state, &situation, &stalls);
+    plan.starts
+        .pop()
+        .map(|(_, host)| host)
+        .ok_or_else(|| plan.waiting[0].1.code)
+}
+
+#[test]
+fn a_failover_waits_for_the_first_host_that_ceph_answers() {
+    let mut world = with_vm1_on_ceph();
+    world.c.ok(host_down("host1"));
+    assert_eq!(next_start(&world, &HOSTS), Err(Code::PoolNotFound));
+    allow_stall_code(&mut world);
+    assert_eq!(next_start(&world, &HOSTS), Err(Code::PoolStalled));
+    assert_eq!(next_start(&world, &["host2"]).unwrap(), "host3");
+}
+
+#[test]
+fn after_a_power_cut_a_vm_waits_until_ceph_answers_all_hosts() {
+    let mut world = with_vm1_on_ceph();
+    allow_stall_code(&mut world);
+    world.c.reboot_host("host1");
+    assert!(world.c.vm("vm1").ordered_start);
+    assert_eq!(next_start(&world, &["host3"]), Err(Code::PoolStalled));
+    assert_eq!(next_start(&world, &[]).unwrap(), "host1");
+}
+
+#[test]
+fn a_vm_whose_vmm_cannot_reach_ceph_restarts_elsewhere() {
+    let mut world = with_vm1_on_ceph();
     world.abort_with = Some(Code::Stalled);
     world.set(&["host1"], Fault::PoolUnmounted);
     world.pass(100);

@@ -3,12 +3,14 @@
 use drover_proto::Code;
 use drover_proto::v1::command::Kind;
 use drover_proto::v1::{
-    AddPortForwardRequest, AdoptHost, CreateNetwork, DetachNic, HostSpec, Network, NoteControllers,
-    PortForward, RaiseFeatureLevel, RemovePortForwardRequest, RenameVmRequest, SetNetworkRequest,
+    AddPortForwardRequest, AdoptHost, CephPhase, CreateNetwork, DetachNic, HostSpec, Network,
+    NoteControllers, PortForward, RaiseFeatureLevel, RemovePortForwardRequest, RenameVmRequest,
+    SetNetworkRequest,
 };
 use drover_state::desired;
 use drover_state::levels::{NETWORK_OPTIONS, level_of};
 
+use crate::ceph_support::{join, osd};
 use crate::common::*;
 use crate::nic_options::{list, set_nic};
 use crate::recovery::{confirm_restore, formed, pieces, says};
@@ -220,6 +222,11 @@ fn the_gateway_of_an_isolated_network_learns_the_public_addresses() {
         addresses: vec!["192.0.2.1".into(), "10.0.0.1".into()],
     }));
     assert_eq!(served(&c).cluster_addresses, ["192.0.2.1", "192.0.2.3"]);
+    c.ok(join(2, osd(2, CephPhase::Ready)));
+    assert_eq!(
+        served(&c).cluster_addresses,
+        ["192.0.2.1", "192.0.2.2", "192.0.2.3"]
+    );
     for bad in ["10.0.0.1/8", "fd00::/64", "nas"] {
         assert_eq!(
             c.fault(set("nat0", |asked| asked.reachable = list(&[bad]))).field,

@@ -10,6 +10,7 @@ const ALLOWED: &[(&str, usize)] = &[
     ("apply/backups/reports.rs", 1),
     ("apply/bmc.rs", 2),
     ("apply/bmc_checks.rs", 1),
+    ("apply/ceph/notes.rs", 1),
     ("apply/controllers.rs", 1),
     ("apply/devices.rs", 1),
     ("apply/drains.rs", 3),

@@ -197,6 +197,13 @@ impl Agent for Guest {
         Err(Status::unimplemented("an agent of a released version"))
     }
 
+    async fn call_ceph(
+        &self,
+        _: Request<v1::CallCephRequest>,
+    ) -> Result<Response<v1::CallCephResponse>, Status> {
+        Err(Status::unimplemented("an agent of a released version"))
+    }
+
     async fn probe_backup_store(
         &self,
         _: Request<v1::ProbeBackupStoreRequest>,

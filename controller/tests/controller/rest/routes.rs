@@ -20,7 +20,10 @@ use crate::support::http::{Http, Reply};
 use crate::support::{Cluster, name, patient, until};
 
 /// RPCs for users that need no route, each with its reason.
-const WITHOUT_ROUTE: [&str; 3] = [
+const WITHOUT_ROUTE: [&str; 5] = [
+    // Steps of `ctl ceph join`, which needs root on the host, and of `ctl cluster validate`.
+    rpc::JoinCeph::METHOD.name,
+    rpc::CheckCephFencing::METHOD.name,
     // `PATCH /vms/{vm}` uses these three RPCs only while a controller is too old for `UpdateVm`.
     rpc::ChangeVm::METHOD.name,
     rpc::SetVmAvailability::METHOD.name,
@@ -107,6 +110,7 @@ async fn every_route_works_and_every_user_rpc_has_a_route() {
         requests: BTreeSet::new(),
     };
     storage_and_networks(&mut program).await;
+    ceph(&mut program).await;
     files(&mut program).await;
     vms(&mut program, &cluster, near).await;
     network_options(&mut program).await;
@@ -141,6 +145,19 @@ async fn every_route_works_and_every_user_rpc_has_a_route() {
         missing.is_empty(),
         "add routes for {missing:?}, and call them in this test"
     );
+}
+
+/// Calls the routes for Ceph, which this cluster does not use.
+async fn ceph(program: &mut Program) {
+    let status = program.read("GET /ceph", &[]).await;
+    assert_eq!(status, json!({"clusters": [], "permit": null}));
+    for route in [
+        "DELETE /hosts/{host}/ceph-disks/{disk}?lost=true&abandon_data=true",
+        "POST /hosts/{host}/ceph-disks/{disk}/cancel-removal",
+    ] {
+        let refused = program.call(route, &["host1", "osd.0"], Value::Null).await;
+        assert_eq!(refused.refusal(404).0, "ceph_disk_not_found", "{route}");
+    }
 }
 
 /// Calls the upload and download routes. The restore fails, because the cluster already has a volume.

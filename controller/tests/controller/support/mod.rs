@@ -2,6 +2,7 @@
 #![allow(dead_code, reason = "each test binary uses a part")]
 
 pub mod callers;
+pub mod ceph;
 pub mod http;
 pub mod scripted_host;
 
@@ -18,6 +19,8 @@ use drover_controller::server::Controller;
 use drover_pki::{ClusterCa, IdentityKind};
 use drover_proto::v1::command::Kind;
 use drover_proto::{ApiError, v1};
+use drover_state::State;
+use drover_state::levels::FEATURE_LEVEL;
 use drover_storage::RocksStore;
 use serde_json::{Value, json};
 use tempfile::TempDir;
@@ -177,7 +180,20 @@ pub struct Cluster {
 }
 
 impl Cluster {
+    /// Starts the controllers. Waits until a single one leads at the newest feature level, because a call waits only
+    /// seconds for that.
     pub async fn start(count: usize, timing: &Value) -> Self {
+        let cluster = Self::start_unformed(count, timing).await;
+        if count == 1 {
+            let node = cluster.node(cluster.leader().await);
+            let is_raised = || (node.read(State::feature_level) == FEATURE_LEVEL).then_some(());
+            until("the newest feature level", is_raised).await;
+        }
+        cluster
+    }
+
+    /// Starts the controllers, and does not wait for them to form a cluster.
+    pub async fn start_unformed(count: usize, timing: &Value) -> Self {
         let (files, listeners) = Files::new(count, timing).await;
         let mut nodes = Vec::new();
         for (at, listener) in listeners.into_iter().enumerate() {

@@ -58,6 +58,7 @@ impl Tour {
             RestoreHost PlanDrain SetHostLabels SetHostBmc SetHostBandwidth RemoveHost ListHostLoads GetHostLoad
             AddPool RemovePool ScanPool AdoptVolume CreateVolume CreateNetwork ListNetworks ImportImage NoteImport DeleteImage
             AddPortForward RemovePortForward SetHostBridges
+            GetCeph JoinCeph RemoveCephDisk CheckCephFencing
             SetQuota DeleteQuota
             CreateFirewallPolicy SetFirewallPolicy DeleteFirewallPolicy
             AddBackupStore RemoveBackupStore UndeleteBackupStore DeleteVmBackup

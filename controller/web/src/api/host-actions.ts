@@ -24,12 +24,13 @@ export async function actOnHost<A extends HostAction>(
 /** How a removal handles data in the host's local pools; empty: refuse if there is any data. */
 export type HostData = "" | "abandon_data" | "keep_record";
 
-export async function removeHost(host: string, data: HostData): Promise<void> {
+export async function removeHost(host: string, data: HostData, ignoreCeph: boolean): Promise<void> {
   await change("DELETE", "/hosts/{host}", {
     path: { host },
     query: {
       ...(data === "abandon_data" && { abandon_data: true }),
       ...(data === "keep_record" && { keep_record: true }),
+      ...(ignoreCeph && { ignore_ceph: true }),
     },
   });
   touch(`host/${host}`);

@@ -6,6 +6,7 @@ import type {
   BackupStatus,
   BackupStore,
   BalanceMove,
+  Ceph,
   Cluster,
   CrashConsole,
   DrainPlan,
@@ -130,6 +131,9 @@ export const volume = (name: string, everyMs: number): Source<Volume> =>
   one("/volumes/{volume}", { path: { volume: name } }, [`volume/${name}`], everyMs);
 
 export const pools: Source<Pool[]> = list("/pools", {}, ["pool/", "host/", "volume/"], 10_000);
+
+/** Polled every `everyMs`. Each read makes the leader ask Ceph. Refresh with `touch("ceph/")`. */
+export const ceph = (everyMs: number): Source<Ceph> => one("/ceph", {}, ["ceph/", "pool/", "host/"], everyMs);
 
 /** A scan makes a host read the whole pool, so events do not trigger a rescan. */
 export const poolScan = (name: string): Source<PoolScan> =>

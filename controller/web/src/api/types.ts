@@ -53,6 +53,12 @@ export type Network = Schemas["NetworkView"];
 export type PortForward = Schemas["PortForwardView"];
 export type Image = Schemas["ImageView"];
 
+export type Ceph = Schemas["CephView"];
+export type CephCluster = Schemas["CephClusterView"];
+export type CephDaemon = Schemas["CephDaemonView"];
+export type CephHealth = Schemas["CephHealth"];
+export type CephProblem = Schemas["CephProblemView"];
+
 export type FirewallPolicy = Schemas["FirewallPolicyView"];
 export type FirewallRule = Schemas["FirewallRuleView"];
 export type FirewallStatus = Schemas["FirewallStatusView"];

@@ -19,6 +19,11 @@ export function drainProgress(host: Pick<Host, "drain" | "vms">): DrainProgress 
   return { gone, stuck, left: host.vms, total: gone.length + host.vms };
 }
 
+/** Whether the host runs Ceph, and its drain does not ask Ceph. A reboot may then be unsafe. */
+export function ignoresCeph({ ceph, drain }: Pick<Host, "ceph" | "drain">): boolean {
+  return ceph !== null && drain?.ignore_ceph === true;
+}
+
 /** The maintenance steps shown to the user. */
 export type Step = "plan" | "drain" | "reboot" | "restore";
 

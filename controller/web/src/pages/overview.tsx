@@ -4,9 +4,10 @@ import "./overview.css";
 
 import { type Live, readAhead, useLive } from "../api/live";
 import { forbidden, labelsOfNewVm } from "../api/session";
-import { backupStatuses, backupStores, cluster, hosts, vmsInState } from "../api/sources";
+import { backupStatuses, backupStores, ceph, cluster, hosts, vmsInState } from "../api/sources";
 import type { Cluster, Host } from "../api/types";
 import { type Matter, ofBackups, ofCluster, ofHosts, ofVms, worstFirst } from "../lib/attention";
+import { ofCeph } from "../lib/ceph";
 import { now } from "../lib/clock";
 import { count, counted, mib } from "../lib/format";
 import { addresses } from "../lib/links";
@@ -61,11 +62,15 @@ function Attention({ clusterNow, hostsNow }: { clusterNow: Live<Cluster>; hostsN
   const stores = useLive(backupStores);
   const hasStores = (stores.value ?? []).length > 0;
   const statuses = useLive(hasStores ? backupStatuses : null);
-  const all = [clusterNow, hostsNow, ...Object.values(vms), stores, ...(hasStores ? [statuses] : [])];
+  const runsCeph = (hostsNow.value ?? []).some((host) => host.ceph);
+  const cephNow = useLive(runsCeph ? ceph(15_000) : null);
+  const optional = [...(hasStores ? [statuses] : []), ...(runsCeph ? [cephNow] : [])];
+  const all = [clusterNow, hostsNow, ...Object.values(vms), stores, ...optional];
   const error = all.find((live) => live.error)?.error;
   const matters = worstFirst([
     ...(clusterNow.value ? ofCluster(clusterNow.value, now.value) : []),
     ...(hostsNow.value ? ofHosts(hostsNow.value, now.value) : []),
+    ...(cephNow.value ? ofCeph(cephNow.value) : []),
     ...TROUBLED.flatMap((state) => {
       const { value } = vms[state];
       return value ? ofVms(state, value) : [];

@@ -24,6 +24,7 @@ const PAGES = [
   "/storage",
   "/storage/images",
   "/storage/pools",
+  "/storage/ceph",
   "/backups",
   "/backups/contents",
   "/backups/stores",

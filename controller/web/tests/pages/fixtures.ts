@@ -26,6 +26,7 @@ import type {
 } from "../../src/api/types";
 import { isActive } from "../../src/lib/states";
 import { backupPolicy, backupStatuses, backupStore, ofVm, vmBackup } from "./backup-fixtures";
+import { ceph } from "./ceph-fixtures";
 import { firewallPolicy, firewallStatus } from "./firewall-fixtures";
 import { currentLoad, loadHistory } from "./load-fixtures";
 
@@ -89,6 +90,7 @@ export function host(name: string, changes: Partial<Host> = {}): Host {
       },
       { name: "fast", size_bytes: 800 * GIB, free_bytes: 46 * GIB, clones_instantly: null, problem: null },
     ],
+    ceph: null,
     networks: ["lan", "storage"],
     vxlan: "10.1.0.11",
     networking: "ok",
@@ -129,6 +131,8 @@ export const hosts: Host[] = [
       with_data: false,
       data_obstacle: null,
       remaining_data: null,
+      ignore_ceph: false,
+      ceph_obstacle: null,
       deadline_ms: now + 1_000_000,
       started_ms: now - 500_000,
       requested_by: "user/ada",
@@ -929,6 +933,7 @@ export async function serve(
     "/snapshots": list(snapshots),
     "/images": list(images),
     "/pools": list(pools),
+    "/ceph": ceph(),
     "/networks": list([lan]),
     "/networks/lan": lan,
     "/networks/nat0": nat,
@@ -1055,6 +1060,7 @@ export async function serve(
         })),
         expected_ms: 8400,
         times_assumed: false,
+        ceph_obstacle: null,
         data: [],
         no_spare: null,
       });

@@ -12,9 +12,10 @@ use drover_views::units::millis;
 use drover_views::{BytesView, DrainPlanView, DrainView, HostView, OnStuck, ReasonView};
 
 use super::unused_data::UnusedData;
-use super::{drain_delays, failover_risk};
+use super::{ceph_daemons, drain_delays, failover_risk};
 use crate::commands::Session;
 use crate::failure::{CliError, Exit, Result};
+use crate::output::Output;
 use crate::units::{parse_duration, to_ms};
 use crate::wait::{Deadline, TimeoutArg, Wait, WaitStatus};
 
@@ -44,6 +45,9 @@ pub struct DrainArgs {
     /// Also move the volumes and snapshots in the host's local pools, so that it can be removed or reinstalled
     #[arg(long, conflicts_with = "abort")]
     pub with_data: bool,
+    /// Do not wait until Ceph can do without the host; a reboot may then stop all writes to Ceph
+    #[arg(long, conflicts_with_all = ["abort", "dry_run"])]
+    pub ignore_ceph: bool,
     /// Reason, shown with the host
     #[arg(long, value_name = "TEXT")]
     pub reason: Option<String>,
@@ -66,7 +70,7 @@ pub struct RestoreArgs {
     /// Migrate no VMs back
     #[arg(long)]
     pub none: bool,
-    /// Do not wait until the VMs are back
+    /// Do not wait until the VMs and the host's Ceph daemons are back
     #[arg(long)]
     pub no_wait: bool,
     /// How long to wait
@@ -83,6 +87,7 @@ pub async fn drain(session: &Session, args: DrainArgs) -> Result<()> {
         deadline,
         on_stuck,
         with_data,
+        ignore_ceph,
         reason,
         no_wait,
         timeout,
@@ -104,6 +109,7 @@ pub async fn drain(session: &Session, args: DrainArgs) -> Result<()> {
         deadline_ms: deadline.map(to_ms),
         on_stuck,
         with_data: Some(with_data),
+        ignore_ceph: Some(ignore_ceph),
     };
     let request = drain.request(name.clone());
     let host = match session.client.ask::<rpc::DrainHost>(request).await {
@@ -121,25 +127,37 @@ pub async fn drain(session: &Session, args: DrainArgs) -> Result<()> {
         return session.out.done(&HostView::from(host), &sentence);
     }
     let host = emptied(session, &name, timeout.deadline()).await?;
+    report_empty(session, &name, host, with_data).await
+}
+
+/// Says what may be done with a drained host.
+async fn report_empty(session: &Session, name: &str, host: v1::Host, with_data: bool) -> Result<()> {
     let data = host
         .drain
         .as_ref()
         .map_or("", |drain| drain.remaining_data.as_str());
     let restore = format!("`ctl host restore {name}` migrates its VMs back");
-    let unused = UnusedData::scan(session, &name).await;
+    let unused = UnusedData::scan(session, name).await;
     unused.warn(moves_data(&host));
-    failover_risk::warn_before_reboot(session, &name).await;
+    failover_risk::warn_before_reboot(session, name).await;
+    let [reboot, remove] = match ceph_daemons::are_ignored(&host) {
+        true => [" (Ceph was not asked)"; 2],
+        false => [", safe to reboot", ", safe to remove"],
+    };
     let sentence = match data {
         "" if !unused.found.is_empty() => format!(
-            "{name} runs no VMs, safe to reboot, but it still has data without a volume; to keep that when the host is removed, adopt it and run `ctl host drain {name} --with-data`; {restore}"
+            "{name} runs no VMs{reboot}, but it still has data without a volume; to keep that when the host is removed, adopt it and run `ctl host drain {name} --with-data`; {restore}"
         ),
         "" if moves_data(&host) && !unused.unknown.is_empty() => {
             format!(
                 "{name} has no VMs, volumes or snapshots, but its pools may contain other data; {restore}"
             )
         }
-        "" if moves_data(&host) => format!("{name} is empty and has no data, safe to remove; {restore}"),
-        "" => format!("{name} is empty, safe to reboot; {restore}"),
+        "" if moves_data(&host) && host.ceph.is_some_and(|ceph| ceph.osds > 0) => format!(
+            "{name} is empty{reboot}, but it still has Ceph disks, which `ctl ceph status` lists; remove them before the host; {restore}"
+        ),
+        "" if moves_data(&host) => format!("{name} is empty and has no data{remove}; {restore}"),
+        "" => format!("{name} is empty{reboot}; {restore}"),
         _ if with_data => {
             let message = format!(
                 "{name} began to shut down, and still has {data}; repeat the command when it is up again"
@@ -147,7 +165,7 @@ pub async fn drain(session: &Session, args: DrainArgs) -> Result<()> {
             return Err(CliError::new(Exit::Aborted, "cancelled", message));
         }
         _ => format!(
-            "{name} runs no VMs, safe to reboot, but it still has {data}; `ctl host drain {name} --with-data` moves that; {restore}"
+            "{name} runs no VMs{reboot}, but it still has {data}; `ctl host drain {name} --with-data` moves that; {restore}"
         ),
     };
     session.out.done(&HostView::from(host), &sentence)
@@ -162,7 +180,14 @@ pub async fn emptied(session: &Session, name: &str, deadline: Deadline) -> Resul
     let host = followed(session, name, DrainPhase::Moving, deadline).await?;
     let drain = host.drain.clone().unwrap_or_default();
     match drain.phase() {
-        DrainPhase::Empty => Ok(host),
+        DrainPhase::Empty => {
+            if ceph_daemons::are_ignored(&host) {
+                Output::warn(&format!(
+                    "Ceph was not asked; its writes may stop while {name} is off"
+                ));
+            }
+            Ok(host)
+        }
         DrainPhase::Failed => {
             let why = drain.reason.clone().unwrap_or_default();
             let message = format!(
@@ -187,6 +212,9 @@ fn advice(name: &str, code: &str, drain: &v1::Drain) -> String {
     }
     if code == Code::ClusterShutdown.as_str() {
         return "drain it again after `ctl cluster start`".to_owned();
+    }
+    if code == Code::CephUnsafe.as_str() {
+        return "keep it on, fix what `ctl ceph status` shows and drain it again, or add --ignore-ceph if writes to Ceph may stop".to_owned();
     }
     if drain.with_data && drain.vms.iter().all(|vm| vm.reason.is_none()) {
         let more = match code == Code::DeadlineExceeded.as_str() {
@@ -236,9 +264,13 @@ pub async fn restore(session: &Session, args: RestoreArgs) -> Result<()> {
         .done(&HostView::from(host), &format!("{name} takes VMs again"))
 }
 
-/// The host once it has its VMs back.
+/// The host once it has its VMs and its Ceph daemons back.
 pub async fn returned(session: &Session, name: &str, deadline: Deadline) -> Result<v1::Host> {
-    followed(session, name, DrainPhase::Returning, deadline).await
+    let host = followed(session, name, DrainPhase::Returning, deadline).await?;
+    match host.ceph {
+        Some(_) => ceph_daemons::await_return(session, name, deadline).await,
+        None => Ok(host),
+    }
 }
 
 /// The host once its drain is in another phase. What becomes of its VMs is reported meanwhile.
@@ -272,6 +304,7 @@ async fn followed(session: &Session, name: &str, phase: DrainPhase, deadline: De
         let mut obstacles = delays.clone();
         let drain = DrainView::from(drain);
         obstacles.extend(drain.data_obstacle.as_ref().map(ReasonView::line));
+        obstacles.extend(drain.ceph_obstacle.as_ref().map(ReasonView::line));
         for vm in drain.vms {
             if let Some(why) = vm.reason.as_ref().filter(|_| !has_ended && !vm.stopped) {
                 obstacles.push(format!("{} cannot be migrated: {}", vm.vm, why.line()));
@@ -328,6 +361,11 @@ async fn show_plan(session: &Session, name: &str, with_data: bool) -> Result<()>
             false => format!("\nThis data stays on {name}, unless you add --with-data:"),
         });
         session.out.list(&plan.data)?;
+    }
+    if let Some(why) = &plan.ceph_obstacle {
+        session
+            .out
+            .note(&format!("\nThe drain would not end yet: {}", why.message));
     }
     Ok(())
 }

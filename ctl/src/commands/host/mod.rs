@@ -1,5 +1,6 @@
 //! `ctl host …`
 
+mod ceph_daemons;
 pub mod check;
 pub mod confirm_off;
 pub mod drain;
@@ -102,6 +103,9 @@ pub struct RemoveHostArgs {
     /// Only revoke the identity, so that the reinstalled machine can join under this name and keep its data
     #[arg(long, conflicts_with = "abandon_data")]
     pub keep_record: bool,
+    /// Remove the host even if Ceph needs its daemons or does not answer
+    #[arg(long, conflicts_with = "keep_record")]
+    pub ignore_ceph: bool,
 }
 
 /// `ctl host set`
@@ -217,6 +221,7 @@ async fn remove(session: &Session, args: RemoveHostArgs) -> Result<()> {
         name: name.clone(),
         abandon_data: args.abandon_data,
         keep_record: args.keep_record,
+        ignore_ceph: args.ignore_ceph,
     };
     let unused = match args.keep_record {
         true => UnusedData::default(),
@@ -225,6 +230,9 @@ async fn remove(session: &Session, args: RemoveHostArgs) -> Result<()> {
     unused.warn(!args.abandon_data);
     failover_risk::warn_before_removal(session, name).await;
     let host = session.client.ask::<rpc::RemoveHost>(request).await?;
+    if host.ceph.is_some() && !args.keep_record {
+        ceph_daemons::report_removal(session, name).await;
+    }
     let sentence = if args.keep_record {
         format!(
             "the identity of {name} is no longer accepted, and its data stays; to let the machine join again, begin with `ctl cluster join-token`"

@@ -4,11 +4,12 @@ use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 
 use clap::Args;
-use drover_proto::data_folder::{KEEPER, KEEPER_SOCKET, VMS, open_vmm_folders};
+use drover_proto::data_folder::{DESIRED_FILE, KEEPER, KEEPER_SOCKET, VMS, open_vmm_folders};
 use drover_proto::v1::keeper_client::KeeperClient;
-use drover_proto::v1::{GetKeeperStatusRequest, KeepRunningRequest, KeeperStatus, KeptRun};
+use drover_proto::v1::{GetKeeperStatusRequest, HostDesired, KeepRunningRequest, KeeperStatus, KeptRun};
 use drover_proto::{ApiError, Code};
 use futures_util::future::try_join_all;
+use prost::Message;
 use serde::Deserialize;
 
 use super::socket::{CALL_TIMEOUT, Socket, ask, on_disk, unusable};
@@ -66,6 +67,14 @@ impl Host {
             Some(name) => Err(self.no_guest(name)),
             None => Ok(vmms),
         }
+    }
+
+    /// Whether the agent knows of a Ceph that runs on the cluster's machines. False if that cannot be read.
+    pub async fn has_ceph_on_hosts(&self) -> bool {
+        let path = self.data_dir.join(DESIRED_FILE);
+        let stored = on_disk(move || std::fs::read(path)).await.unwrap_or_default();
+        HostDesired::decode(stored.as_slice())
+            .is_ok_and(|desired| desired.runs_ceph || desired.ceph.is_some())
     }
 
     /// The error for a VM that is not here.

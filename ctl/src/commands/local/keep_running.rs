@@ -48,6 +48,11 @@ pub async fn run(args: &KeepRunningArgs, out: Output) -> Result<()> {
             format!("the keeper of {name} does not run; `systemctl restart drover-agent` starts it");
         CliError::from(ApiError::new(Code::HostUnreachable, message))
     })?;
+    if !args.cancel && host.has_ceph_on_hosts().await {
+        Output::warn(
+            "keep-running cannot help while Ceph has lost its majority: disks on Ceph hang until enough storage hosts are back",
+        );
+    }
     let runs = match args.cancel {
         true => Vec::new(),
         false => confirmed_runs(&host, &keeper, args).await?,

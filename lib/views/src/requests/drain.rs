@@ -21,6 +21,9 @@ pub struct Drain {
     /// Also move the volumes and snapshots in pools that only this host has. Default: `false`, or unchanged for a drain
     /// in progress.
     pub with_data: Option<bool>,
+    /// End the drain even if Ceph needs the host. A reboot may then stop all writes to Ceph. Default: `false`, or
+    /// unchanged for a drain in progress.
+    pub ignore_ceph: Option<bool>,
 }
 
 impl Drain {
@@ -31,6 +34,7 @@ impl Drain {
             deadline_ms,
             on_stuck,
             with_data,
+            ignore_ceph,
         } = self;
         v1::DrainHostRequest {
             request_id: String::new(),
@@ -39,6 +43,7 @@ impl Drain {
             within_ms: deadline_ms.unwrap_or_default(),
             on_stuck: on_stuck.map(v1::OnStuck::from).unwrap_or_default().into(),
             with_data: with_data.unwrap_or_default(),
+            ignore_ceph: ignore_ceph.unwrap_or_default(),
         }
     }
 }

@@ -4,7 +4,7 @@ use std::io;
 
 use serde::{Deserialize, Serialize};
 
-use super::{Pool, list_options};
+use super::{Pool, explained, list_options};
 
 /// Ceph's option for the data pool of new images and clones.
 pub(super) const DATA_POOL_OPTION: &str = "rbd_default_data_pool";
@@ -30,7 +30,10 @@ impl Pool {
         let command =
             serde_json::json!({"prefix": "osd pool get", "pool": pool, "var": "all", "format": "json"});
         let output = self.command(&command).map_err(|error| {
-            io::Error::other(format!("Ceph pool {pool}: {error}; see `ceph osd pool ls`"))
+            explained(
+                &error,
+                format!("Ceph pool {pool}: {error}; see `ceph osd pool ls`"),
+            )
         })?;
         Ok(serde_json::from_slice(&output)?)
     }

@@ -1,6 +1,6 @@
 //! Reports the free space of a pool and the space used by an image.
 
-use std::ffi::{CStr, CString, c_char};
+use std::ffi::CStr;
 use std::io;
 use std::ptr::null_mut;
 
@@ -44,29 +44,8 @@ struct Stats {
 impl Pool {
     /// Sends a command to a monitor, and returns its output.
     pub(super) fn command(&self, command: &serde_json::Value) -> io::Result<Vec<u8>> {
-        let command = CString::new(command.to_string())?;
-        let (mut output, mut length): (*mut c_char, usize) = (null_mut(), 0);
-        // SAFETY: one terminated command with an empty input; null pointers discard the status text. The output has the
-        // returned length until it is freed.
-        unsafe {
-            let result = (self.ceph.rados_mon_command)(
-                self.cluster,
-                &command.as_ptr(),
-                1,
-                c"".as_ptr(),
-                0,
-                &mut output,
-                &mut length,
-                null_mut(),
-                null_mut(),
-            );
-            let mut bytes = Vec::new();
-            if !output.is_null() {
-                bytes.extend_from_slice(std::slice::from_raw_parts(output.cast(), length));
-                (self.ceph.rados_buffer_free)(output);
-            }
-            check(result).map(|_| bytes)
-        }
+        let reply = self.monitors.command(command)?;
+        check(-reply.errno).map(|_| reply.output)
     }
 
     /// Fails if the pool that has the images' metadata [is full](is_full).
@@ -80,7 +59,11 @@ impl Pool {
         let (ceph, mut io) = (self.ceph, null_mut());
         // SAFETY: the context is destroyed once, after its use; the name is terminated, and the data has the given length.
         let added = unsafe {
-            check((ceph.rados_ioctx_create2)(self.cluster, pool_id, &mut io))?;
+            check((ceph.rados_ioctx_create2)(
+                self.monitors.cluster,
+                pool_id,
+                &mut io,
+            ))?;
             let added = self
                 .prepare(io)
                 .and_then(|()| check((ceph.rados_append)(io, PROBE.as_ptr(), c"x".as_ptr(), 1)));

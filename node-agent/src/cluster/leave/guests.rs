@@ -113,8 +113,8 @@ impl<'a> Guests<'a> {
 }
 
 impl Remaining {
-    /// Returns an error that names the remaining VMs, if there are any.
-    pub(super) fn outcome(&self, host: &str) -> anyhow::Result<()> {
+    /// Returns an error that names the remaining VMs, if there are any. Also fails if the host serves a running Ceph.
+    pub(super) fn outcome(&self, host: &str, serves_ceph: bool) -> anyhow::Result<()> {
         let groups = [
             (&self.running, "did not shut down in time"),
             (
@@ -128,6 +128,9 @@ impl Remaining {
             .collect();
         if !problems.is_empty() {
             bail!("{host} is not empty: {}", problems.join("; "));
+        }
+        if serves_ceph {
+            bail!("no guest runs on {host}, but no leader has confirmed that Ceph can do without it");
         }
         tracing::info!("no guest runs on {host}: it is safe to shut down");
         Ok(())

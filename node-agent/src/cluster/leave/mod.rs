@@ -1,12 +1,15 @@
 //! Prepares the machine for its shutdown (`drover-agent --leave`).
 //!
 //! ```text
-//!   drain by the cluster ── ended ──► keep this machine's controller up while it is needed (`quorum`) ──► exit
+//!   drain by the cluster ── ended ──► stay while the controller or Ceph is needed (`quorum`) ──► exit
 //!        │ ▲ a leader answers
 //!        ▼ │ no leader, or the drain is overdue
-//!   press the power buttons here (`guests`) ── no guest runs, or the time is over ──► exit
+//!   press the power buttons here (`guests`) ── no guest runs ──► stay while Ceph runs (`ceph_hold`) ──► exit
 //! ```
+//!
+//! Each wait has a time limit.
 
+mod ceph_hold;
 mod guests;
 mod quorum;
 
@@ -14,10 +17,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context, bail};
+use drover_proto::Code;
 use drover_proto::v1::{Drain, DrainHostRequest, DrainPhase, OnStuck};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
 
+use self::ceph_hold::CephHold;
 use self::guests::Guests;
 use super::certificate;
 use super::controllers::Controllers;
@@ -38,7 +43,7 @@ const WITHIN_MAX: Duration = Duration::from_secs(7 * 24 * 60 * 60);
 /// Has the cluster drain this host and waits until the machine may shut down. Without a leader, shuts guests down directly.
 ///
 /// # Errors
-/// Fails if VMs remain on the host.
+/// Fails if VMs remain on the host, or if Ceph may still need it.
 pub async fn leave(config: &Config, within: Duration) -> anyhow::Result<()> {
     let (name, within) = (&config.name, within.min(WITHIN_MAX));
     let until = Instant::now() + within;
@@ -61,7 +66,7 @@ pub async fn leave(config: &Config, within: Duration) -> anyhow::Result<()> {
 /// without a time limit. The simulator calls it, because its VMMs have no sockets.
 ///
 /// # Errors
-/// Fails if VMs remain on the host.
+/// Fails if VMs remain on the host, or if Ceph still needs it.
 pub async fn leave_through(controllers: &Controllers, name: &str, within: Duration) -> anyhow::Result<()> {
     let began = Instant::now();
     let drain = drain(
@@ -78,7 +83,7 @@ fn drain_deadline(within: Duration) -> Duration {
     within.saturating_sub(SHUTDOWN_TIME).max(within / 2)
 }
 
-/// Keeps this machine's controller up while it is needed, and returns the result of the drain that has ended.
+/// Keeps this machine up while it is needed, and returns the result of the drain that has ended.
 async fn finish(
     controllers: &Controllers,
     name: &str,
@@ -88,13 +93,23 @@ async fn finish(
     is_powering_off: fn() -> bool,
 ) -> anyhow::Result<()> {
     quorum::hold_controller(controllers, name, within, until, is_powering_off).await;
+    drain_outcome(name, drain)
+}
+
+fn drain_outcome(name: &str, drain: Drain) -> anyhow::Result<()> {
     if drain.phase() != DrainPhase::Empty {
-        let why = drain
-            .reason
-            .map_or_else(|| "the drain was cancelled".to_owned(), |why| why.message);
-        bail!("{name} is not empty: {why}");
+        let Some(why) = drain.reason else {
+            bail!("{name} is not empty: the drain was cancelled");
+        };
+        if why.code == Code::CephUnsafe.as_str() {
+            bail!("Ceph still needs {name}: {}", why.message);
+        }
+        bail!("{name} is not empty: {}", why.message);
     }
-    tracing::info!("{name} is empty and safe to shut down");
+    match drain.ignore_ceph {
+        true => tracing::info!("{name} is empty, and shuts down without asking Ceph"),
+        false => tracing::info!("{name} is empty and safe to shut down"),
+    }
     Ok(())
 }
 
@@ -120,6 +135,7 @@ async fn drain(
         on_stuck: OnStuck::Stop.into(),
         ..DrainHostRequest::default()
     };
+    let mut logged = String::new();
     loop {
         let asked = controllers.call("leave", CALL_TIMEOUT, |mut client| {
             let request = request.clone();
@@ -127,7 +143,11 @@ async fn drain(
         });
         match asked.await.map(|host| host.drain.unwrap_or_default()) {
             Ok(drain) if drain.phase() == DrainPhase::Moving => {
-                answered.send_modify(|at| *at = Instant::now())
+                answered.send_modify(|at| *at = Instant::now());
+                if let Some(obstacle) = drain.ceph_obstacle.filter(|why| why.message != logged) {
+                    logged = obstacle.message;
+                    tracing::info!("{logged}");
+                }
             }
             Ok(drain) => return drain,
             Err(fault) => tracing::warn!(%fault, "cannot drain this host yet"),
@@ -136,7 +156,8 @@ async fn drain(
     }
 }
 
-/// Shuts guests down directly if no leader answers or the drain is overdue. Returns when no guest runs or time is up.
+/// Shuts guests down directly if no leader answers or the drain is overdue. Returns when no guest runs and Ceph is not
+/// needed, or when time is up.
 async fn stop_guests_if_needed(
     config: &Config,
     deadline: Duration,
@@ -146,6 +167,7 @@ async fn stop_guests_if_needed(
     let patience = (deadline / 2).clamp(CALL_TIMEOUT * 2, LOST_TIMEOUT);
     let due = Instant::now() + deadline;
     let mut guests = Guests::new(&config.data_dir);
+    let mut ceph = CephHold::default();
     loop {
         sleep(POLL_INTERVAL).await;
         let (now, lost_at) = (Instant::now(), *answered.borrow() + patience);
@@ -156,11 +178,35 @@ async fn stop_guests_if_needed(
         }
         let left = guests.press_power_buttons(is_alone).await?;
         let is_over = match is_alone {
-            true => left.running.is_empty() || now >= until.min(lost_at + SHUTDOWN_TIME),
+            true => {
+                let is_done = left.running.is_empty() && !ceph.should_stay(&config.data_dir).await;
+                is_done || now >= until.min(lost_at + SHUTDOWN_TIME)
+            }
             false => now >= due + SHUTDOWN_TIME + FORCE_OFF_TIME,
         };
         if is_over {
-            return left.outcome(&config.name);
+            return left.outcome(&config.name, ceph.is_holding());
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use drover_proto::ApiError;
+
+    use super::*;
+
+    #[test]
+    fn a_drain_that_fails_only_for_ceph_does_not_blame_vms() {
+        let message = |code: Code| {
+            let drain = Drain {
+                phase: DrainPhase::Failed.into(),
+                reason: Some(ApiError::new(code, "why").into()),
+                ..Drain::default()
+            };
+            drain_outcome("host1", drain).unwrap_err().to_string()
+        };
+        assert_eq!(message(Code::CephUnsafe), "Ceph still needs host1: why");
+        assert_eq!(message(Code::HostDown), "host1 is not empty: why");
     }
 }

@@ -1,4 +1,4 @@
-//! Delays the shutdown of a drained machine while the cluster needs its controller, which systemd stops afterwards.
+//! Delays the shutdown of a drained machine while the cluster needs its controller or its Ceph daemons.
 //!
 //! A highly available guest freezes without a quorum and without most of its witnesses, and then cannot shut down. So a
 //! machine whose power-off breaks the quorum first has those guests shut down. A reboot does not shut them down: the
@@ -19,7 +19,7 @@ const NO_QUORUM_TIMEOUT: Duration = Duration::from_secs(10);
 /// Environment variable that names a file with the output of `systemctl list-jobs`, written by drover-leave.service.
 const JOBS_VARIABLE: &str = "DROVER_SYSTEMD_JOBS";
 
-/// Waits until the local controller may stop, at most until `until`. `within`: time limit of the whole shutdown.
+/// Waits until the local controller and Ceph daemons may stop, at most until `until`. `within`: time limit of the whole shutdown.
 pub(super) async fn hold_controller(
     controllers: &Controllers,
     host: &str,
@@ -42,7 +42,7 @@ pub(super) async fn hold_controller(
             return;
         };
         if answer != last {
-            tracing::info!("keeping this machine's controller up: {}", answer.needed_for);
+            tracing::info!("keeping this machine up: {}", answer.needed_for);
             (last, since) = (answer, Instant::now());
         }
         let has_waited = since.elapsed() >= brief_wait;

@@ -1,5 +1,6 @@
-//! The Agent service for controllers: consoles, screens, connections to guests, migration forecasts, probes of NBD exports, images, and checks of the host.
+//! The Agent service for controllers: consoles, screens, connections to guests, migration forecasts, probes of NBD exports, images, Ceph, and checks of the host.
 
+mod ceph_calls;
 mod image_transfer;
 mod inspection;
 mod tcp_relay;
@@ -15,13 +16,13 @@ use drover_proto::dedicated_connection::DedicatedConnection;
 use drover_proto::v1::agent_server::Agent;
 use drover_proto::v1::vmm_client::VmmClient;
 use drover_proto::v1::{
-    ConnectPortRequest, ConnectPortResponse, Forecast, ForecastRequest, GetGuestInfoRequest, GuestInfo,
-    HostChecks, ImportImageRequest, InspectHostRequest, InspectHostResponse, ListPoolRequest,
-    LookAtExportRequest, LookAtExportResponse, PoolListing, PoolVolume, PrepareAdoptionRequest,
-    ProbeBackupStoreRequest, ProbeBackupStoreResponse, ProbeHostRequest, ReadConsoleRequest,
-    ReadConsoleResponse, ReadScreenRequest, ReadScreenResponse, RemoveImageRequest, RemoveImageResponse,
-    StoreImageResponse, VolumeContent, WriteConsoleRequest, WriteConsoleResponse, WriteScreenRequest,
-    WriteScreenResponse,
+    CallCephRequest, CallCephResponse, ConnectPortRequest, ConnectPortResponse, Forecast, ForecastRequest,
+    GetGuestInfoRequest, GuestInfo, HostChecks, ImportImageRequest, InspectHostRequest, InspectHostResponse,
+    ListPoolRequest, LookAtExportRequest, LookAtExportResponse, PoolListing, PoolVolume,
+    PrepareAdoptionRequest, ProbeBackupStoreRequest, ProbeBackupStoreResponse, ProbeHostRequest,
+    ReadConsoleRequest, ReadConsoleResponse, ReadScreenRequest, ReadScreenResponse, RemoveImageRequest,
+    RemoveImageResponse, StoreImageResponse, VolumeContent, WriteConsoleRequest, WriteConsoleResponse,
+    WriteScreenRequest, WriteScreenResponse,
 };
 use drover_proto::{ApiError, Code, PORT_TAKEN_IN};
 use tokio::time::timeout;
@@ -252,6 +253,14 @@ impl Agent for Console {
         let request = self.only_controllers(request)?;
         let findings = self.context.storage.check_backup_store(request).await?;
         Ok(Response::new(ProbeBackupStoreResponse { findings }))
+    }
+
+    async fn call_ceph(
+        &self,
+        request: Request<CallCephRequest>,
+    ) -> Result<Response<CallCephResponse>, Status> {
+        let request = self.only_controllers(request)?;
+        Ok(Response::new(ceph_calls::call(&self.context, request).await?))
     }
 
     async fn store_image(

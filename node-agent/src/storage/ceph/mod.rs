@@ -3,6 +3,7 @@
 //! | file | what |
 //! | --- | --- |
 //! | `mod.rs` | the current pools and their status |
+//! | `availability.rs` | whether a pool is offered while Ceph does not answer |
 //! | `volumes.rs` | volumes as RBD images |
 //! | `images.rs` | reads and creates whole images |
 //! | `bases.rs` | imports images, and clones volumes from them |
@@ -14,6 +15,7 @@
 //! | `disks.rs` | the processes that serve volumes to VMMs |
 
 mod adoption;
+mod availability;
 mod bases;
 pub mod disks;
 mod images;
@@ -24,25 +26,35 @@ mod tracking;
 mod volumes;
 
 use std::collections::BTreeMap;
+use std::io::ErrorKind;
+use std::path::Path;
+use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
-use drover_proto::v1::{self, PoolStatus};
+use drover_proto::v1::PoolStatus;
+use drover_proto::{ApiError, Code};
 use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio::task::{JoinSet, spawn_blocking};
-use tokio::time::sleep;
+use tokio::time::{Instant, sleep, timeout};
 
+use self::availability::{Availability, Finding};
 pub use self::volumes::CephPool;
+use crate::ceph::client_files::ClientFiles;
+use crate::host::background::BackgroundFile;
+use crate::storage::stalls;
 
+/// The file in the data folder with the names of the offered pools, one on each line.
+const OFFERS_FILE: &str = "ceph_pools";
 /// How often a pool is checked.
 const CHECK_INTERVAL: Duration = Duration::from_secs(5);
-/// The value of `PoolStatus.kind` for Ceph pools.
-const KIND: &str = "ceph";
+/// Time without an answer after which a pool is reported as stalled.
+const ANSWER_TIMEOUT: Duration = Duration::from_secs(10);
 
 struct Watched {
     pool: CephPool,
-    status: watch::Receiver<Option<PoolStatus>>,
+    availability: watch::Sender<Availability>,
     _task: JoinSet<()>,
 }
 
@@ -51,18 +63,45 @@ struct Watched {
 pub struct CephPools {
     pools: Arc<Mutex<BTreeMap<String, Watched>>>,
     updates: watch::Sender<()>,
+    /// The content of [`OFFERS_FILE`], until the pools are first set.
+    earlier_offers: Arc<Mutex<String>>,
+    pub(super) client_files: ClientFiles,
 }
 
 impl CephPools {
+    /// Loads the pools that the previous agent offered, so that they stay offered while Ceph is still starting. Returns the
+    /// task that stores changes. Call it before [`Self::set`], with the data folder locked.
+    pub(super) fn remember_offers(&self, data_dir: &Path) -> impl Future<Output = ()> + use<> {
+        let path = data_dir.join(OFFERS_FILE);
+        // Without the file, each pool is offered after Ceph's first answer.
+        let mut stored = std::fs::read_to_string(&path).unwrap_or_default();
+        self.earlier_offers.lock().clone_from(&stored);
+        let (pools, mut updates) = (self.clone(), self.updates.subscribe());
+        async move {
+            let file = BackgroundFile::new(path);
+            while updates.changed().await.is_ok() {
+                let offered = pools.statuses().into_iter().filter(stalls::is_offered);
+                let names: String = offered.map(|pool| pool.name + "\n").collect();
+                if names != stored && file.replace(names.clone().into_bytes()).is_ok() {
+                    stored = names;
+                }
+            }
+        }
+    }
+
     /// Replaces the pools. Needs a Tokio runtime.
     pub fn set(&self, desired: impl Iterator<Item = CephPool>) {
         let mut pools = self.pools.lock();
+        let earlier_offers = std::mem::take(&mut *self.earlier_offers.lock());
         let mut before = std::mem::take(&mut *pools);
         for pool in desired {
             let known = before.remove(&pool.name).filter(|known| known.pool == pool);
             pools.insert(
                 pool.name.clone(),
-                known.unwrap_or_else(|| watch(pool, self.updates.clone())),
+                known.unwrap_or_else(|| {
+                    let was_offered = earlier_offers.lines().any(|name| name == pool.name);
+                    watch(pool, was_offered, self.updates.clone(), self.client_files.clone())
+                }),
             );
         }
         self.updates.send_replace(());
@@ -78,64 +117,103 @@ impl CephPools {
         self.pools.lock().get(name).map(|watched| watched.pool.clone())
     }
 
-    /// The status of each pool that has been checked, sorted by name.
+    /// The status of each pool that is offered or has been checked, sorted by name.
     pub fn statuses(&self) -> Vec<PoolStatus> {
         let pools = self.pools.lock();
         pools
-            .values()
-            .filter_map(|pool| pool.status.borrow().clone())
+            .iter()
+            .filter_map(|(name, pool)| pool.availability.borrow().status(name))
             .collect()
+    }
+
+    /// Fails with `pool_stalled` if this is a Ceph pool whose check gets no answer.
+    pub(super) fn check_answers(&self, name: &str) -> Result<(), ApiError> {
+        let pools = self.pools.lock();
+        match pools
+            .get(name)
+            .filter(|watched| watched.availability.borrow().is_silent())
+        {
+            Some(watched) => Err(ApiError::new(
+                Code::PoolStalled,
+                format!("pool {name}: {}", silence(&watched.pool)),
+            )),
+            None => Ok(()),
+        }
+    }
+
+    /// See [`super::Storage::note_shared_stalls`].
+    pub(super) fn note_shared_stalls(&self, shared: &[String]) {
+        for (name, pool) in self.pools.lock().iter() {
+            let note = |known: &mut Availability| known.note_heartbeat(shared.contains(name), Instant::now());
+            if pool.availability.send_if_modified(note) {
+                self.updates.send_replace(());
+            }
+        }
     }
 
     /// Waits until each pool was checked.
     pub async fn checked(&self) {
-        let statuses: Vec<_> = self
+        let pools: Vec<_> = self
             .pools
             .lock()
             .values()
-            .map(|pool| pool.status.clone())
+            .map(|pool| pool.availability.subscribe())
             .collect();
-        for mut status in statuses {
+        for mut pool in pools {
             // An error means that the pool was removed.
-            let _ = status.wait_for(Option::is_some).await;
+            let _ = pool.wait_for(Availability::is_checked).await;
         }
     }
 }
 
-fn watch(pool: CephPool, updates: watch::Sender<()>) -> Watched {
-    let ((sender, status), mut task) = (watch::channel(None), JoinSet::new());
-    let checked = pool.clone();
+fn watch(pool: CephPool, is_offered: bool, updates: watch::Sender<()>, files: ClientFiles) -> Watched {
+    let (availability, mut task) = (watch::Sender::new(Availability::new(is_offered)), JoinSet::new());
+    let (checked, sender) = (pool.clone(), availability.clone());
+    let note = move |finding: Finding| {
+        sender.send_modify(|known| known.note_check(finding));
+        updates.send_replace(());
+    };
     task.spawn(async move {
+        files.wait_until_written(ANSWER_TIMEOUT).await;
         loop {
-            let pool = checked.clone();
-            if let Ok(status) = spawn_blocking(move || measure(&pool)).await {
-                sender.send_replace(Some(status));
-                updates.send_replace(());
-            }
+            let mut answer = pin!(check(&checked));
+            let finding = if let Ok(finding) = timeout(ANSWER_TIMEOUT, &mut answer).await {
+                finding
+            } else {
+                tracing::warn!(pool = checked.name, "{}", silence(&checked));
+                note(Finding::Silent(silence(&checked)));
+                answer.await
+            };
+            note(finding);
             sleep(CHECK_INTERVAL).await;
         }
     });
     Watched {
         pool,
-        status,
+        availability,
         _task: task,
     }
 }
 
-fn measure(pool: &CephPool) -> PoolStatus {
-    let (problem, (size_bytes, free_bytes)) = match pool.space() {
-        Ok(space) => (String::new(), space),
-        Err(error) => (error.to_string(), (0, 0)),
-    };
-    v1::PoolStatus {
-        name: pool.name.clone(),
-        size_bytes,
-        free_bytes,
-        problem,
-        kind: KIND.to_owned(),
-        file_bytes_max: 0,
-        clones_instantly: Some(true),
-        // This check has its own connection, so it cannot tell whether a VM's disks hang. Each VMM reports that.
-        unresponsive: false,
+/// Checks the pool until Ceph answers. A request is always pending, so the end of a stall is noticed at once.
+async fn check(pool: &CephPool) -> Finding {
+    loop {
+        let pool = pool.clone();
+        match spawn_blocking(move || pool.space())
+            .await
+            .unwrap_or_else(|error| Err(error.into()))
+        {
+            Ok((size_bytes, free_bytes)) => return Finding::Usable(size_bytes, free_bytes),
+            Err(error) if error.kind() == ErrorKind::TimedOut => {}
+            Err(error) => return Finding::Broken(error.to_string()),
+        }
     }
+}
+
+fn silence(pool: &CephPool) -> String {
+    format!(
+        "Ceph has not answered for {} s; check `ceph health`, the monitors in {} and the network",
+        ANSWER_TIMEOUT.as_secs(),
+        pool.settings.conf
+    )
 }

@@ -89,7 +89,7 @@ impl CephPool {
     /// Copies the staged files to Ceph.
     pub(super) fn upload(&self, config: &Config, id: &str) -> io::Result<()> {
         let folder = snapshots::folder(&config.data_dir, &config.cluster_id, id)?;
-        let (pool, index) = (self.connect_for_copy()?, self.index(id));
+        let (pool, index) = (self.connect_for_upload()?, self.index(id));
         let upload = || {
             for entry in fs::read_dir(&folder)? {
                 let entry = entry?;

@@ -20,6 +20,7 @@ use drover_rbd::{Holder, Layout, Pool, Settings};
 use drover_vmm_config::served::{DiskName, ServedDisk};
 
 use super::images::{self, ImageContent};
+use crate::ceph::calls::PoolAccess;
 use crate::config::Config;
 use crate::host::copy;
 use crate::images::convert::confined::Confinement;
@@ -34,8 +35,8 @@ use crate::vmm::id::VmmId;
 
 /// Time limit for each request of the agent to Ceph.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
-/// Longer timeout for copies, which restart on failure. Ceph needs 20 to 30 s to replace an OSD that does not answer.
-const COPY_REQUEST_TIMEOUT: Duration = Duration::from_secs(60);
+/// Longer time limit for the upload of a snapshot. It needs one, because its VM cannot be evacuated meanwhile.
+const UPLOAD_REQUEST_TIMEOUT: Duration = Duration::from_secs(60);
 /// How long a move waits for Ceph to time out a lost writer, which takes 30 s by default.
 const LOST_WRITER_TIMEOUT: Duration = Duration::from_secs(45);
 /// Threads that read the sizes and tokens of images for a listing.
@@ -76,6 +77,15 @@ impl CephPool {
         }
     }
 
+    pub(crate) fn into_access(self) -> PoolAccess {
+        PoolAccess {
+            // No volume has an underscore in its name, so scans and restores ignore these images.
+            scratch_prefix: format!("{}fencing_", self.prefix),
+            settings: self.settings,
+            layout: self.layout,
+        }
+    }
+
     /// The RBD image name for `volume` and `content_id`.
     pub fn image(&self, volume: &str, content_id: u64) -> String {
         format!("{}{volume}.{content_id}", self.prefix)
@@ -100,8 +110,13 @@ impl CephPool {
         Pool::connect_in(&self.settings, &self.layout, Some(REQUEST_TIMEOUT))
     }
 
+    /// A connection whose requests have no time limit, so that a copy continues after a stall instead of starting again.
     pub(super) fn connect_for_copy(&self) -> io::Result<Pool> {
-        Pool::connect_in(&self.settings, &self.layout, Some(COPY_REQUEST_TIMEOUT))
+        Pool::connect_in(&self.settings, &self.layout, Some(Duration::ZERO))
+    }
+
+    pub(super) fn connect_for_upload(&self) -> io::Result<Pool> {
+        Pool::connect_in(&self.settings, &self.layout, Some(UPLOAD_REQUEST_TIMEOUT))
     }
 
     /// Size and free space, once an OSD has answered; both 0 if they are unknown.
@@ -109,7 +124,7 @@ impl CephPool {
         let pool = self.connect()?;
         pool.check_replicated()?;
         drover_rbd::last_writer_generation(&pool, &self.prefix).map_err(|error| {
-            io::Error::other(format!(
+            io::Error::new(error.kind(), format!(
                 "cannot read from the Ceph pool {}: {error}; check `ceph health`, and that the user has osd 'profile rbd'",
                 self.settings.rbd_pool
             ))
@@ -133,12 +148,12 @@ impl CephPool {
 
     pub(super) fn unusable(&self, volume: &str) -> impl Fn(io::Error) -> ApiError {
         let subject = format!("volume {volume} in pool {}", self.name);
-        move |error| ApiError::new(Code::DiskUnusable, format!("{subject}: {error}")).field("disks")
+        move |error| api_error(Code::DiskUnusable, &subject, &error).field("disks")
     }
 
     fn snapshot_error(&self, id: &str, code: Code) -> impl Fn(io::Error) -> ApiError {
         let subject = format!("snapshot {id} in pool {}", self.name);
-        move |error| ApiError::new(code, format!("{subject}: {error}"))
+        move |error| api_error(code, &subject, &error)
     }
 
     /// The error for a snapshot that cannot be read.
@@ -241,15 +256,55 @@ impl CephPool {
     }
 }
 
+/// Converts an error of Ceph. A timeout says nothing about `subject`, so it gets `pool_stalled` instead of `code`.
+fn api_error(code: Code, subject: &str, error: &io::Error) -> ApiError {
+    match error.kind() {
+        ErrorKind::TimedOut => ApiError::new(
+            Code::PoolStalled,
+            format!("{subject}: Ceph does not answer; check `ceph health` and the network"),
+        ),
+        _ => ApiError::new(code, format!("{subject}: {error}")),
+    }
+}
+
+/// The reverse of [`api_error`].
+fn io_error(fault: ApiError) -> io::Error {
+    match fault.code {
+        Code::PoolStalled => io::Error::new(ErrorKind::TimedOut, fault.message),
+        _ => io::Error::other(fault.message),
+    }
+}
+
 /// Whether the volume's image must exist.
 fn was_used(volume: &Volume) -> bool {
     volume.initialized || !volume.image.is_empty()
 }
 
-fn mark_image(pool: &Pool, image: &str, config: &Config, volume: &Volume) {
+/// Creates an empty image unless it exists. A timeout leaves no incomplete image under its name.
+fn create_empty(pool: &Pool, image: &str, host: &str, bytes: u64) -> io::Result<()> {
+    let create = || images::create_once(pool, image, host, |part| pool.create(part, bytes));
+    match create() {
+        // The name is taken by an image that cannot be opened: an earlier release was interrupted while creating it.
+        Err(error) if error.kind() == ErrorKind::AlreadyExists && pool.open(image, false)?.is_none() => {
+            pool.remove(image).and_then(|()| create())
+        }
+        created => created,
+    }
+}
+
+/// Stores the volume's identity, which is optional. Fails only after a timeout: Ceph may answer reads while writes stall.
+fn mark_image(pool: &Pool, image: &str, config: &Config, volume: &Volume) -> io::Result<()> {
+    let mut answered = Ok(());
     mark_with(config, volume, |identity| {
-        pool.set_identity(image, Some(&identity.to_text()))
+        match pool.set_identity(image, Some(&identity.to_text())) {
+            Err(error) if error.kind() == ErrorKind::TimedOut => {
+                answered = Err(error);
+                Ok(())
+            }
+            stored => stored,
+        }
     });
+    answered
 }
 
 fn missing(image: &str) -> io::Error {
@@ -260,12 +315,12 @@ fn missing(image: &str) -> io::Error {
 
 impl Backend for CephPool {
     fn check(&self) -> Result<(), ApiError> {
-        let failed = |error| ApiError::new(Code::DiskUnusable, format!("pool {}: {error}", self.name));
+        let failed = |error: io::Error| api_error(Code::DiskUnusable, &format!("pool {}", self.name), &error);
         self.space().map(drop).map_err(failed)
     }
 
     fn list(&self, _: &Config, name: &str) -> Result<(Vec<PoolVolume>, u64), ApiError> {
-        let failed = |error| ApiError::new(Code::Internal, format!("pool {name}: {error}"));
+        let failed = |error: io::Error| api_error(Code::Internal, &format!("pool {name}"), &error);
         Ok((
             self.list_volumes().map_err(failed)?,
             self.last_snapshot().map_err(failed)?,
@@ -274,7 +329,7 @@ impl Backend for CephPool {
 
     fn foreign_images(&self) -> Result<Vec<ForeignImage>, ApiError> {
         self.list_foreign()
-            .map_err(|error| ApiError::new(Code::Internal, format!("pool {}: {error}", self.name)))
+            .map_err(|error| api_error(Code::Internal, &format!("pool {}", self.name), &error))
     }
 
     fn snapshot_copies(&self, _: &Config) -> io::Result<Vec<(String, u64)>> {
@@ -295,7 +350,7 @@ impl Backend for CephPool {
                     ErrorKind::ResourceBusy => Code::DiskLocked,
                     _ => Code::DiskUnusable,
                 };
-                ApiError::new(code, format!("{data} in pool {}: {error}", self.name)).field("data")
+                api_error(code, &format!("{data} in pool {}", self.name), &error).field("data")
             })
     }
 
@@ -308,27 +363,17 @@ impl Backend for CephPool {
     ) -> Result<Files, ApiError> {
         let image = self.image_of(volume);
         let pool = self.connect().map_err(self.unusable(&volume.name))?;
-        let ensure = || {
-            if pool.open(&image, false)?.is_some() {
-                return Ok(());
+        let ensure = || -> io::Result<()> {
+            if !was_used(volume) && creator.migration().is_none() {
+                create_empty(&pool, &image, &config.name, volume.size_bytes)?;
             }
-            if was_used(volume) || creator.migration().is_some() {
-                return Err(missing(&image));
-            }
-            match pool.create(&image, volume.size_bytes) {
-                Err(error) if error.kind() == ErrorKind::AlreadyExists => match pool.open(&image, false)? {
-                    Some(_) => Ok(()),
-                    // An earlier creation was interrupted.
-                    None => pool
-                        .remove(&image)
-                        .and_then(|()| pool.create(&image, volume.size_bytes)),
-                },
-                created => created,
-            }
+            let opened = pool.open(&image, false)?.ok_or_else(|| missing(&image))?;
+            // If Ceph is slow, the disk's process would refuse the image only after the guest has started or arrived.
+            if writes { opened.check_options() } else { Ok(()) }
         };
         ensure().map_err(self.unusable(&volume.name))?;
         if creator.migration().is_none() {
-            mark_image(&pool, &image, config, volume);
+            mark_image(&pool, &image, config, volume).map_err(self.unusable(&volume.name))?;
         }
         Ok(Files {
             content: self.served_path(config, volume, writes),
@@ -346,15 +391,20 @@ impl Backend for CephPool {
         };
         self.connect()
             .and_then(write)
-            .map_err(|error| crate::storage::sizes::refusal(volume, bytes, &error))
+            .map_err(|error| match error.kind() {
+                ErrorKind::TimedOut => self.unusable(&volume.name)(error),
+                _ => crate::storage::sizes::refusal(volume, bytes, &error),
+            })
     }
 
     /// Creates the image under its final name, because the VMM opens it by name. The fencing token records completion.
     fn begin_mirror(&self, config: &Config, volume: &Volume, writes: bool) -> Result<Files, ApiError> {
         self.with_image(volume, |pool, image| {
             drover_rbd::mark_copy(pool, image, false)?;
-            pool.create(image, volume.size_bytes)
-                .inspect(|()| mark_image(pool, image, config, volume))
+            pool.create(image, volume.size_bytes)?;
+            // Ignore a timeout: a second attempt would fail, because the image exists now.
+            let _ = mark_image(pool, image, config, volume);
+            Ok(())
         })?;
         Ok(Files {
             content: self.served_path(config, volume, writes),
@@ -460,7 +510,7 @@ impl Backend for CephPool {
                     return Ok(None);
                 }
                 Piped::start(move |bytes, fill| {
-                    let filled = |sink: Sink<'_>| fill(sink).map_err(|fault| io::Error::other(fault.message));
+                    let filled = |sink: Sink<'_>| fill(sink).map_err(io_error);
                     let written = pool.write_file(&config, (id.as_str(), name.as_str()), bytes, filled);
                     written.map_err(pool.snapshot_error(&id, Code::DiskUnusable))
                 })
@@ -480,7 +530,7 @@ impl Backend for CephPool {
             pool.set_tracking_record(&image, None)?;
             drover_rbd::remove_token(&pool, &image)
         };
-        remove().map_err(|error| ApiError::new(Code::Internal, format!("the RBD image {image}: {error}")))
+        remove().map_err(|error| api_error(Code::Internal, &format!("the RBD image {image}"), &error))
     }
 
     fn open_content(
@@ -523,12 +573,13 @@ impl Backend for CephPool {
             // Opening the volume fences a disconnected writer, and fails if a newer writer has the volume.
             drop(self.open_volume(volume, LOST_WRITER_TIMEOUT)?);
             let image = self.image_of(volume);
+            // During a stall the snapshot may have ended, and its VM may have started.
             self.connect()
-                .and_then(|pool| pool.snapshot_idle_image(&image, id))
+                .and_then(|pool| check(0).and_then(|()| pool.snapshot_idle_image(&image, id)))
         } else {
             let fill = |sink: Sink<'_>| {
                 let read = from.read_content(volume, &|data, at| check(at).and_then(|()| sink(data, at)));
-                read.map_err(|fault| io::Error::other(fault.message))
+                read.map_err(io_error)
             };
             let name = snapshots::disk_name(slot);
             self.write_file(config, (id, name.as_str()), volume.size_bytes, fill)

@@ -6,31 +6,32 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use drover_proto::v1::backup_job::Work;
-use drover_proto::v1::{BackupJob, BackupJobResult, SnapshotProgress};
+use drover_proto::v1::{BackupJob, BackupJobResult, SnapshotProgress, Volume};
 use drover_proto::{ApiError, Code};
-use tokio::sync::SemaphorePermit;
+use tokio::sync::Semaphore;
 
 use crate::context::Context;
-use crate::storage::MayContinue;
 use crate::storage::volumes::not_desired;
+use crate::storage::{MayContinue, stalls};
 use crate::vmm::handle::VmmHandle;
 
-/// Waits for a permit of the job's kind; `None` if the job with this `id` is cancelled first. The wait can take hours.
-pub(super) async fn permit<'a>(
-    context: &'a Context,
-    id: &str,
-    job: &BackupJob,
-) -> Option<SemaphorePermit<'a>> {
-    let permits = match job.work {
+/// The concurrency limit of the job's kind.
+pub(super) fn permits<'a>(context: &'a Context, job: &BackupJob) -> &'a Semaphore {
+    match job.work {
         Some(Work::Read(_)) => &context.restore_permits,
         Some(Work::Maintain(_)) => &context.maintenance_permits,
         Some(Work::Take(_)) | None => &context.backup_permits,
-    };
-    tokio::select! {
-        biased;
-        permit = permits.acquire() => permit.ok(),
-        () = cancelled(context, id) => None,
     }
+}
+
+/// The pools of the job's volumes.
+pub(super) fn pools_of(job: &BackupJob) -> Vec<&str> {
+    let volumes: Vec<&Volume> = match &job.work {
+        Some(Work::Take(take)) => take.volumes.iter().collect(),
+        Some(Work::Read(read)) => read.disks.iter().flat_map(|disk| &disk.volume).collect(),
+        Some(Work::Maintain(_)) | None => Vec::new(),
+    };
+    volumes.into_iter().map(|volume| volume.pool.as_str()).collect()
 }
 
 /// Waits until the job with this `id` has left the desired state.
@@ -59,7 +60,10 @@ pub(super) async fn run(
         if !may_continue(0) {
             return not_desired();
         }
-        if is_temporary(fault.code) {
+        let (statuses, pools) = (context.storage.pool_statuses(), pools_of(job));
+        if stalls::is_stalled(&statuses, &pools) {
+            fault.code = Code::PoolStalled;
+        } else if is_temporary(fault.code) || stalls::loss(&statuses, &pools).is_some() {
             fault.code = Code::BackupInterrupted;
         }
         fault

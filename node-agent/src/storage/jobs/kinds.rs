@@ -53,6 +53,38 @@ pub(super) async fn perform(
     outcome.map(|()| None)
 }
 
+/// The pools that the job reads or writes.
+pub(super) fn pools_of(work: &Work) -> Vec<&str> {
+    let (volumes, others): (Vec<&Volume>, Vec<&String>) = match work {
+        Work::Backup(job) => return backups::pools_of(job),
+        Work::Removal(removal) => (Vec::new(), vec![&removal.pool]),
+        Work::VolumeGrowth(volume) | Work::ImageImport(volume) | Work::VolumeMove(volume) => {
+            (vec![volume], Vec::new())
+        }
+        Work::DiskSnapshot(of) => (
+            of.saved_volumes().map(|(_, volume)| volume).collect(),
+            vec![&of.pool],
+        ),
+        Work::DiskRestore(of) => (
+            of.volumes().map(|(_, volume)| volume).collect(),
+            of.source.iter().map(|snapshot| &snapshot.pool).collect(),
+        ),
+        Work::Transfer(of) => (
+            of.volume.iter().collect(),
+            of.snapshot
+                .iter()
+                .flat_map(|snapshot| [&snapshot.from_pool, &snapshot.to_pool])
+                .collect(),
+        ),
+    };
+    let mut pools: Vec<&str> = others.into_iter().map(String::as_str).collect();
+    for volume in volumes {
+        pools.push(&volume.pool);
+        pools.extend(volume.moving.as_ref().map(|moving| moving.pool.as_str()));
+    }
+    pools
+}
+
 async fn classify(storage: &dyn Storage, volume: &Volume, done: Result<(), ApiError>) -> Result<(), Failure> {
     let Err(fault) = done else {
         return Ok(());

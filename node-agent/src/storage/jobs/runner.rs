@@ -13,19 +13,24 @@ use std::time::Duration;
 use drover_proto::v1::job::Work;
 use drover_proto::v1::{BackupJobResult, Job, JobUpdate, ReportJobRequest, SnapshotProgress};
 use drover_proto::{ApiError, Code};
+use parking_lot::Mutex;
+use tokio::sync::SemaphorePermit;
 use tokio::time::{sleep, timeout};
 
 use super::disk_snapshots::stored_bytes;
-use super::kinds::{Failure, file_bytes, perform};
+use super::kinds::{Failure, file_bytes, perform, pools_of};
 use super::{PROGRESS_INTERVAL, PROGRESS_TIMEOUT, backups, with_progress};
 use crate::cluster::controllers::REPORT_TIMEOUT;
 use crate::cluster::older_controllers::report_again;
 use crate::context::Context;
+use crate::storage::stalls;
 use crate::storage::volumes::not_desired;
 use crate::util::pause::pause_point;
 
 /// Timeout for a backup job to leave the desired state after its result was accepted.
 const WITHDRAWAL_TIMEOUT: Duration = Duration::from_secs(30);
+/// Pause before a job that waits for Ceph is repeated.
+const STALL_RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Runs the job once.
 ///
@@ -49,6 +54,10 @@ pub(crate) async fn run(context: &Context, job: &Job) -> Result<(), ApiError> {
         }
         Err(Failure::Temporary(fault)) => return Err(fault),
         Err(Failure::Permanent(fault)) if fault.code == Code::VmStopped => return Ok(()),
+        Err(Failure::Permanent(fault)) if fault.code == Code::PoolStalled => {
+            sleep(STALL_RETRY_INTERVAL).await;
+            return Err(fault);
+        }
         Err(Failure::Permanent(fault)) => {
             tracing::warn!(job = job.id, "the job failed: {fault}");
             result.set_update(JobUpdate::Failed);
@@ -81,6 +90,29 @@ fn is_desired(context: &Context, job: &Job) -> bool {
     context.desired_jobs.borrow().contains(&job.id)
 }
 
+/// Waits for a permit of the job's kind, and for Ceph; `None` if the job is cancelled first. The wait can take hours.
+async fn permit<'a>(context: &'a Context, job: &Job, work: &Work) -> Option<SemaphorePermit<'a>> {
+    let permits = match work {
+        Work::Backup(backup) => backups::permits(context, backup),
+        _ => &context.import_permits,
+    };
+    let turn = async {
+        loop {
+            let permit = permits.acquire().await.ok();
+            if !stalls::is_stalled(&context.storage.pool_statuses(), &pools_of(work)) {
+                return permit;
+            }
+            drop(permit);
+            sleep(STALL_RETRY_INTERVAL).await;
+        }
+    };
+    tokio::select! {
+        biased;
+        permit = turn => permit,
+        () = backups::cancelled(context, &job.id) => None,
+    }
+}
+
 /// Runs a job that copies data. Such jobs have a concurrency limit, report progress, and can be cancelled.
 async fn copy(
     context: &Context,
@@ -89,10 +121,7 @@ async fn copy(
     bytes_total: u64,
 ) -> Result<Option<BackupJobResult>, Failure> {
     pause_point("agent.before_fill").await;
-    let permit = match work {
-        Work::Backup(backup) => backups::permit(context, &job.id, backup).await,
-        _ => context.import_permits.acquire().await.ok(),
-    };
+    let permit = permit(context, job, work).await;
     if permit.is_none() || !is_desired(context, job) {
         return Err(Failure::Permanent(not_desired()));
     }
@@ -105,12 +134,26 @@ async fn copy(
     });
     let total = AtomicU64::new(bytes_total);
     let copying = perform(context, work, may_continue, &total);
+    let permit = Mutex::new(permit);
     let outcome = with_progress(copying, &done, bytes_total, |progress| {
+        let (statuses, pools) = (context.storage.pool_statuses(), pools_of(work));
+        let is_cancelled = !matches!(work, Work::Backup(_)) && !is_desired(context, job);
+        if is_cancelled || stalls::is_stalled(&statuses, &pools) {
+            // The copy may hang in its pool, and must not block the copies in other pools.
+            *permit.lock() = None;
+        }
         let mut update = request(context, job, JobUpdate::Progress);
         update.progress = Some(SnapshotProgress {
             bytes_total: total.load(Ordering::Relaxed),
             ..progress
         });
+        // No other host takes a snapshot over, and its VM waits. The copy may hang, so report the failure from here.
+        if matches!(work, Work::DiskSnapshot(_))
+            && let Some(fault) = stalls::loss(&statuses, &pools)
+        {
+            update.set_update(JobUpdate::Failed);
+            update.reason = Some(fault.into());
+        }
         report(context, job, update, PROGRESS_TIMEOUT)
     })
     .await;

@@ -17,7 +17,7 @@ use super::{PROGRESS_INTERVAL, PROGRESS_TIMEOUT, with_progress};
 use crate::cluster::controllers::REPORT_TIMEOUT;
 use crate::context::Context;
 use crate::reconcile::{progress_of, with_slots};
-use crate::storage::{snapshots, volumes};
+use crate::storage::{snapshots, stalls, volumes};
 use crate::util::files::path_text;
 use crate::util::pause::pause_point;
 use crate::vmm::handle::{VmmHandle, call_vmm, wait_for_info};
@@ -57,7 +57,7 @@ pub async fn take(
         refused.code,
         Code::VmState | Code::MigrationActive | Code::SnapshotActive | Code::HostUnreachable | Code::NoLeader
     );
-    if is_temporary {
+    if is_temporary || stalls::may_wait(&refused, &context.storage.pool_statuses(), &snapshot.pool) {
         return Err(refused);
     }
     tracing::warn!(vmm = %vmm.id, snapshot = snapshot.id, "cannot take the snapshot: {refused}");
@@ -153,6 +153,9 @@ pub async fn complete(
 ) -> Result<(), ApiError> {
     pause_point("agent.before_naming").await;
     if let Err(fault) = context.storage.complete_snapshot(snapshot).await {
+        if stalls::may_wait(&fault, &context.storage.pool_statuses(), &snapshot.pool) {
+            return Err(fault);
+        }
         tracing::warn!(vmm = %vmm.id, snapshot = snapshot.id, "the snapshot failed: {fault}");
         report.set_news(SnapshotUpdate::Failed);
         report.reason = Some(fault.into());

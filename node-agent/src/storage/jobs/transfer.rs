@@ -2,6 +2,7 @@
 //!
 //! The connection's task receives, the job decodes and a thread writes, all at the same time. Checkpoints run beside them.
 //! After a failure of the link or the source the copy continues where it was, until it has made no progress for [`STALL_MAX`].
+//! It waits without a limit for a source whose Ceph does not answer.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -128,6 +129,10 @@ impl Receiver<'_> {
             }
             match broken {
                 Broken::Final(fault) => return Err(fault),
+                Broken::Source(fault) if fault.code == Code::PoolStalled => {
+                    sleep(RETRY_PAUSE_MAX).await;
+                    progressed = Instant::now();
+                }
                 Broken::Source(fault) if self.is_local() => return Err(fault),
                 Broken::Source(fault) if progressed.elapsed() >= STALL_MAX => {
                     return Err(self.stalled(&fault));

@@ -28,6 +28,7 @@ use crate::network::NICS_FILE;
 use crate::network::plan::Nic;
 use crate::reconcile::{target_mib, with_slots};
 use crate::storage::jobs::snapshots;
+use crate::storage::stalls::{is_ceph, wait_out};
 use crate::storage::volumes::{find_desired, not_desired};
 use crate::util::pause::pause_point;
 use crate::vmm::handle::VmmHandle;
@@ -59,10 +60,13 @@ pub(super) async fn start(
     let installed = installed(context, vmm).await?;
     if let Some(restore) = &desired.restore {
         vmm.epoch_confirmed.send_replace(false);
-        let folder = snapshots::fetch(context, vmm, restore).await?;
+        let folder = wait_out(&vmm.cancelled, || snapshots::fetch(context, vmm, restore)).await?;
         config.restore = Some(Restore { folder });
         check_desired(vmm)?;
-        snapshots::restore_disks(context, vmm, desired, restore).await?;
+        wait_out(&vmm.cancelled, || {
+            snapshots::restore_disks(context, vmm, desired, restore)
+        })
+        .await?;
     }
     let mut records = Vec::new();
     config.disks = disks(context, vmm, spec, desired, &mut records).await?;
@@ -308,15 +312,25 @@ async fn disks(
             let fence = writes.then_some(FenceConfig { path: None, writers });
             (PathBuf::from(&volume.export), Some(volume.size_bytes), fence)
         } else {
-            let record = match writes && boots(desired) {
-                true => context.storage.load_tracking(volume).await,
-                false => None,
+            let is_received = received.contains(volume);
+            let is_tracked = writes && boots(desired);
+            // A file's record must be read before the file grows, and an RBD image's once Ceph answers.
+            let is_on_ceph = is_ceph(&context.storage.pool_statuses(), &volume.pool);
+            let mut record = None;
+            if is_tracked && !is_on_ceph {
+                record = context.storage.load_tracking(volume).await;
+            }
+            let prepare = move || async move {
+                check_desired(vmm)?;
+                match is_received {
+                    true => context.storage.begin_mirror(volume, writes).await,
+                    false => context.storage.volume_files(volume, id, writes).await,
+                }
             };
-            check_desired(vmm)?;
-            let files = match received.contains(volume) {
-                true => context.storage.begin_mirror(volume, writes).await?,
-                false => context.storage.volume_files(volume, id, writes).await?,
-            };
+            let files = wait_out(&vmm.cancelled, prepare).await?;
+            if is_tracked && is_on_ceph {
+                record = context.storage.load_tracking(volume).await;
+            }
             if let Some(record) = record {
                 record.append_to(records, &files.content.to_string_lossy());
             }

@@ -9,9 +9,9 @@ use drover_probe::report::{DiskFound, Second};
 use drover_proto::backup_file;
 use serde_json::Value;
 
-use crate::lab::Lab;
+use crate::lab::{Lab, token_in};
 use crate::procedure::Procedure;
-use crate::quickstart::{assert_has, assert_refused, installed_or_skip, token_in, type_section};
+use crate::quickstart::{assert_has, assert_refused, installed_or_skip, type_section};
 use crate::runbooks::json_on;
 
 const PAGE: &str = "runbooks/restore-from-backups.md";

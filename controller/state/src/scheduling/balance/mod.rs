@@ -84,7 +84,7 @@ fn loads(state: &State) -> Vec<(String, Load)> {
             let spec = host.spec.as_ref()?;
             let load = Load {
                 used: usages.get(spec.name.as_str()).map_or(0, |usage| usage.memory_mib),
-                total: spec.capacity?.memory_mib,
+                total: host.guest_capacity().memory_mib,
             };
             Some((spec.name.clone(), load))
         })

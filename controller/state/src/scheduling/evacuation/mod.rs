@@ -9,12 +9,14 @@
 //! This file tracks the hosts, and `steps` decides for each VM. Timers exist only in the leader's memory, so an
 //! election can only lengthen a wait.
 //!
+//! A stalled Ceph pool starts the timers, but is lost only once its host has withdrawn it.
+//!
 //! An evacuation cordons no host, because placement already avoids the host for the VMs that it cannot serve. It moves
 //! no VM back, so a flapping link moves each VM only once.
 
 mod steps;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use drover_proto::ApiError;
 use drover_proto::v1::command::Kind;
@@ -84,8 +86,7 @@ impl Planner {
         let mut due: Vec<(u64, String)> = due
             .map(|(name, outage)| (outage.last_run, name.clone()))
             .collect();
-        self.attempts
-            .retain(|vm, attempts| attempts.is_current(state, vm));
+        self.update_attempts(state, now_ms);
         if due.is_empty() {
             return commands;
         }
@@ -108,6 +109,29 @@ impl Planner {
             self.hosts.entry(host).or_default().last_run = self.runs;
         }
         commands
+    }
+
+    /// Drops outdated attempts, and starts the restart timers on hosts that stall alone, so that the stall adds no delay.
+    fn update_attempts(&mut self, state: &State, now_ms: u64) {
+        let mut stalling = BTreeSet::new();
+        for (name, outage) in &self.hosts {
+            let pools = outage
+                .losses
+                .iter()
+                .filter_map(|(resource, loss)| match resource {
+                    Resource::Pool(pool) if !loss.is_widespread && state.ceph_pools.contains_key(pool) => {
+                        Some(pool.as_str())
+                    }
+                    _ => None,
+                });
+            let pools: Vec<&str> = pools.collect();
+            if !pools.is_empty() && state.host(name).is_some_and(|host| host.outage.is_none()) {
+                steps::track_disks(state, name, &pools, now_ms, &mut self.attempts);
+                stalling.insert(name.as_str());
+            }
+        }
+        self.attempts
+            .retain(|vm, attempts| attempts.is_current(state, vm, |host| stalling.contains(host)));
     }
 
     /// Updates each host's lost pools and uplinks. Reads no VMs, so a healthy cluster costs one pass over the hosts.
@@ -152,7 +176,9 @@ impl Planner {
                     .or_insert_with(|| is_widespread(resource));
                 let loss = Loss::update(known.remove(resource), problem, is_widespread, now_ms);
                 outage.losses.insert(resource.clone(), loss);
-                outage.seen_ms = now_ms;
+                if !problem.stalled {
+                    outage.seen_ms = now_ms;
+                }
             }
             self.hosts.insert(name.to_owned(), outage);
         }
@@ -163,7 +189,7 @@ impl Outage {
     fn settled(&self, now_ms: u64) -> impl Iterator<Item = (&Resource, &Loss)> {
         self.losses
             .iter()
-            .filter(move |(_, loss)| now_ms >= loss.since_ms + SETTLE_MS)
+            .filter(move |(_, loss)| !loss.is_stall && now_ms >= loss.since_ms + SETTLE_MS)
     }
 
     /// The lost resources that trigger an evacuation: past the debounce time, and not lost by most hosts.

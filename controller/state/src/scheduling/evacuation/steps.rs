@@ -14,6 +14,7 @@ use drover_proto::{ApiError, Code, text};
 
 use crate::apply::{apply, has_disk_problem};
 use crate::hosts::fencing::relies_on_bmc;
+use crate::hosts::host_name;
 use crate::hosts::outages::{Problem, Resource, is_in_pool, is_outage, may_end_run};
 use crate::migrations::migration_policy::automatic_plan;
 use crate::migrations::preflight::preflight;
@@ -43,6 +44,8 @@ pub(super) struct Loss {
     /// The agent's first description of the problem. Later ones are ignored, as each change would need a log entry.
     pub(super) problem: String,
     pub(super) is_widespread: bool,
+    /// The host waits for Ceph, and still offers the pool.
+    pub(super) is_stall: bool,
     pub(super) since_ms: u64,
     unresponsive_since_ms: Option<u64>,
 }
@@ -54,9 +57,14 @@ impl Loss {
         let mut loss = known.unwrap_or_else(|| Self {
             problem: problem.text.clone(),
             is_widespread,
+            is_stall: false,
             since_ms: now_ms,
             unresponsive_since_ms: None,
         });
+        if std::mem::replace(&mut loss.is_stall, problem.stalled) {
+            // No outage has recorded the description yet.
+            loss.problem.clone_from(&problem.text);
+        }
         track(&mut loss.unresponsive_since_ms, problem.unresponsive, now_ms);
         loss
     }
@@ -99,13 +107,13 @@ impl Attempts {
         }
     }
 
-    /// Whether the run and the outage still exist.
-    pub(super) fn is_current(&self, state: &State, name: &str) -> bool {
+    /// Whether the run still exists, and its host has an outage or `stalls`.
+    pub(super) fn is_current(&self, state: &State, name: &str, stalls: impl Fn(&str) -> bool) -> bool {
         let vm = state
             .vm(name)
             .filter(|vm| occupies(vm) && epoch_of(vm) == self.epoch);
         let host = vm.and_then(|vm| state.host(host_of(vm)));
-        host.is_some_and(|host| host.outage.is_some())
+        host.is_some_and(|host| host.outage.is_some() || stalls(host_name(host)))
     }
 
     fn count(&mut self, last: &Migration, now_ms: u64) {
@@ -124,6 +132,23 @@ impl Attempts {
         self.obstacle
             .as_ref()
             .is_some_and(|why| !unrelated.contains(&why.code.as_str()))
+    }
+}
+
+/// Times the disk problems of a host's VMs in `pools` before the host has an outage.
+pub(super) fn track_disks(
+    state: &State,
+    host: &str,
+    pools: &[&str],
+    now_ms: u64,
+    all: &mut BTreeMap<String, Attempts>,
+) {
+    for vm in state.vms_on(host).filter(|vm| occupies(vm)) {
+        let attempts = all
+            .entry(spec_of(vm).name.clone())
+            .or_insert_with(|| Attempts::new(vm));
+        let has_problem = pools.iter().any(|pool| has_problem_in(state, vm, pool));
+        track(&mut attempts.disk_problem_since_ms, has_problem, now_ms);
     }
 }
 

@@ -6,7 +6,8 @@
 //!
 //! A VM that cannot start yet, such as one that waits for a grace period, also reserves capacity in the copy, so that no
 //! lower-priority VM gets it. `claims` lists the VMs, `hosts` chooses a host for one, `room` keeps the copy, and `order`
-//! delays lower priorities after a power cut. `gathering` finds a host to which the volumes of a VM can follow it.
+//! delays lower priorities after a power cut. `gathering` finds a host to which the volumes of a VM can follow it. `stalls`
+//! makes VMs wait for Ceph.
 //!
 //! The queue never stops or moves a running VM to free capacity, and never breaks a required placement rule.
 
@@ -15,6 +16,7 @@ mod gathering;
 mod hosts;
 mod order;
 mod room;
+mod stalls;
 
 use std::collections::BTreeMap;
 
@@ -30,6 +32,7 @@ pub use self::hosts::{BOOTS_AT_ONCE_MAX, start_obstacle};
 use self::hosts::{Choice, Chooser, choose, choose_sparing_groups, is_free};
 use self::order::StartOrder;
 use self::room::Room;
+pub use self::stalls::Stalls;
 use crate::hosts::cluster_shutdown::check_not_shut_down;
 use crate::scheduling::affinity::required_groups;
 use crate::scheduling::placement::select_host;
@@ -71,6 +74,11 @@ pub struct Plan<'a> {
 
 /// Decides which VMs start now, and where.
 pub fn plan<'a>(state: &'a State, situation: &Situation<'_>) -> Plan<'a> {
+    plan_with_stalls(state, situation, &Stalls::default())
+}
+
+/// [`plan`] while Ceph may not answer some hosts.
+pub fn plan_with_stalls<'a>(state: &'a State, situation: &Situation<'_>, stalls: &Stalls) -> Plan<'a> {
     let mut queue = claims(state, situation.now_ms, situation.is_responsive);
     if queue.is_empty() {
         return Plan::default();
@@ -84,7 +92,7 @@ pub fn plan<'a>(state: &'a State, situation: &Situation<'_>) -> Plan<'a> {
         };
     }
     let state = &with_problems(state, situation);
-    let mut best = assign(state, &queue, situation, choose);
+    let mut best = assign(state, &queue, situation, stalls, choose);
     let mut displaced = best.displaced.clone();
     let mut fewest = count_by_priority(&queue, &displaced);
     // Reordering does not help an affinity group member whose capacity was taken by a higher-priority VM.
@@ -92,7 +100,7 @@ pub fn plan<'a>(state: &'a State, situation: &Situation<'_>) -> Plan<'a> {
         .iter()
         .any(|at| required_groups(queue[*at].vm).next().is_some())
     {
-        let plan = assign(state, &queue, situation, choose_sparing_groups);
+        let plan = assign(state, &queue, situation, stalls, choose_sparing_groups);
         let count = count_by_priority(&queue, &plan.displaced);
         if count < fewest && plan.starts.len() >= best.starts.len() {
             (best, fewest) = (plan, count);
@@ -103,7 +111,7 @@ pub fn plan<'a>(state: &'a State, situation: &Situation<'_>) -> Plan<'a> {
             break;
         }
         promote(&mut queue, &displaced);
-        let plan = assign(state, &queue, situation, choose);
+        let plan = assign(state, &queue, situation, stalls, choose);
         displaced.clone_from(&plan.displaced);
         let count = count_by_priority(&queue, &displaced);
         if count < fewest {
@@ -157,7 +165,13 @@ fn promote(queue: &mut Vec<Claim<'_>>, positions: &[usize]) {
 }
 
 /// Assigns hosts and capacity to the VMs in queue order.
-fn assign<'a>(state: &State, queue: &[Claim<'a>], situation: &Situation<'_>, choose: Chooser) -> Plan<'a> {
+fn assign<'a>(
+    state: &State,
+    queue: &[Claim<'a>],
+    situation: &Situation<'_>,
+    stalls: &Stalls,
+    choose: Chooser,
+) -> Plan<'a> {
     let (mut room, mut plan) = (Room::new(state), Plan::default());
     let mut order = StartOrder::new(state, situation.now_ms);
     let (mut is_untouched, mut reservations) = (true, 0);
@@ -189,12 +203,24 @@ fn assign<'a>(state: &State, queue: &[Claim<'a>], situation: &Situation<'_>, cho
             }
         }
         room.turn_to(vm);
-        let (host, can_start) = match choose(&room.later, vm, situation.is_responsive) {
+        let is_ready = |host: &str| (situation.is_responsive)(host) && stalls.allows(state, vm, host);
+        let (host, can_start) = match choose(&room.later, vm, &is_ready) {
             Ok(Choice::Now(host)) => (host, is_due),
             // Stop if all hosts are busy. Planning reruns when a VM finishes starting or a heartbeat arrives.
             Ok(_) if !*has_free_host.get_or_insert_with(|| find_free_host(&room.later)) => break,
             Ok(Choice::Later(host)) => (host, false),
-            Ok(Choice::OnlySilentHosts) => continue,
+            Ok(Choice::OnlySilentHosts) => {
+                // A VM that waits for Ceph keeps its capacity. It delays no other VM, because Ceph may depend on one.
+                if let Some(why) = stalls.reason(state, vm, None)
+                    && let Ok(Choice::Now(host) | Choice::Later(host)) =
+                        choose(&room.later, vm, situation.is_responsive)
+                {
+                    room.take(claim, &host, false);
+                    is_untouched = false;
+                    plan.waiting.extend(is_due.then_some((vm, why)));
+                }
+                continue;
+            }
             Err(mut fault) => {
                 if !is_untouched && select_host(state, spec_of(vm), start_purpose(state, vm)).is_ok() {
                     plan.displaced.push(at);

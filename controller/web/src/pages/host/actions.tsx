@@ -70,21 +70,23 @@ export function Actions({ host }: { host: Host }) {
       </Button>
       {question === "fence" && <ConfirmFence name={name} onClose={() => setQuestion(null)} />}
       {question === "off" && <ConfirmOff name={name} onClose={() => setQuestion(null)} />}
-      {question === "remove" && <ConfirmRemoval name={name} onClose={() => setQuestion(null)} />}
+      {question === "remove" && <ConfirmRemoval host={host} onClose={() => setQuestion(null)} />}
     </>
   );
 }
 
 /** Confirms a host's removal. If the host has data, the user can abandon or keep it. */
-function ConfirmRemoval({ name, onClose }: { name: string; onClose: () => void }) {
+function ConfirmRemoval({ host: { name, ceph }, onClose }: { host: Host; onClose: () => void }) {
   const [data, setData] = useState<HostData>("");
+  const [ignoreCeph, setIgnoreCeph] = useState(false);
+  const leavesCeph = ceph !== null && data !== "keep_record";
   return (
     <Confirm
       title={`Remove ${name} from the cluster?`}
       submit={`Remove ${name}`}
       loses="The host's certificate will be rejected. To use the host again, it must rejoin the cluster."
       onSubmit={async () => {
-        await removeHost(name, data);
+        await removeHost(name, data, leavesCeph && ignoreCeph);
         say(data === "keep_record" ? `A reinstalled machine can join as ${name}` : `${name} removed`);
         navigate("/hosts");
       }}
@@ -97,6 +99,14 @@ function ConfirmRemoval({ name, onClose }: { name: string; onClose: () => void }
         onValue={setData}
         options={DATA_CHOICES}
       />
+      {leavesCeph && (
+        <>
+          <p>The Ceph daemons that Drover has set up on this host are removed too.</p>
+          <Check checked={ignoreCeph} onValue={setIgnoreCeph}>
+            Remove the host even if Ceph needs it or does not answer
+          </Check>
+        </>
+      )}
     </Confirm>
   );
 }

@@ -73,6 +73,7 @@ function LoadPanel({ host }: { host: Host }) {
           ],
           ["vCPUs", `${host.used_vcpus} on ${counted(host.cpus, "CPU")}`],
           ["VMs", host.vms],
+          ["Ceph", host.ceph && <a href="/storage/ceph">{cephSummary(host.ceph)}</a>],
           ["Labels", host.labels.join(", ")],
           ["Up since", host.state === "up" && <Ago ms={host.changed_ms} />],
           ["Joined", <Ago ms={host.registered_ms} />],
@@ -80,6 +81,11 @@ function LoadPanel({ host }: { host: Host }) {
       />
     </Panel>
   );
+}
+
+function cephSummary({ osds, monitors, memory_mib }: NonNullable<Host["ceph"]>): string {
+  const reserved = memory_mib > 0 ? `, ${mib(memory_mib)} of memory reserved` : "";
+  return `${counted(osds, "disk")}, ${counted(monitors, "monitor")}${reserved}`;
 }
 
 function PoolsPanel({ host }: { host: Host }) {

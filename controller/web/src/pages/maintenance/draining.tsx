@@ -5,7 +5,7 @@ import { useLive } from "../../api/live";
 import { forbidden } from "../../api/session";
 import { drainPlan, migrations } from "../../api/sources";
 import type { Host } from "../../api/types";
-import { drainProgress } from "../../lib/drain";
+import { drainProgress, ignoresCeph } from "../../lib/drain";
 import { bytes, counted } from "../../lib/format";
 import { at } from "../../lib/path";
 import { hasEnded } from "../../lib/states";
@@ -65,6 +65,8 @@ export function DrainingStep({ host }: { host: Host }) {
           )}
           {isLeaving && drain.with_data && <DataLeft name={name} />}
           {drain?.data_obstacle && <p class="text-warn">{drain.data_obstacle.message}</p>}
+          {drain?.ceph_obstacle && <p class="text-warn">{drain.ceph_obstacle.message}</p>}
+          {ignoresCeph(host) && <p class="text-warn">This drain does not wait for Ceph.</p>}
           {postCopies.map(({ id, vm, to }) => (
             <p key={id}>{`${vm} runs on ${to}, but still needs memory from ${name}. Keep ${name} on.`}</p>
           ))}

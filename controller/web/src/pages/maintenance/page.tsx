@@ -5,7 +5,7 @@ import "./maintenance.css";
 import { useLive } from "../../api/live";
 import { host as hostSource } from "../../api/sources";
 import type { Host } from "../../api/types";
-import { type Step, stepOf } from "../../lib/drain";
+import { ignoresCeph, type Step, stepOf } from "../../lib/drain";
 import { hostState } from "../../lib/states";
 import { Loaded } from "../../parts/loaded";
 import { Page } from "../../parts/page";
@@ -36,7 +36,7 @@ export function MaintenancePage({ name }: { name: string }) {
       <Loaded live={live}>
         {(host) => (
           <>
-            <Steps current={stepOf(host)} />
+            <Steps host={host} />
             <CurrentStep host={host} />
           </>
         )}
@@ -45,7 +45,8 @@ export function MaintenancePage({ name }: { name: string }) {
   );
 }
 
-function Steps({ current }: { current: Step }) {
+function Steps({ host }: { host: Host }) {
+  const current = stepOf(host);
   const reached = STEPS.findIndex(([step]) => step === current);
   return (
     <ol class="steps" aria-label="Steps">
@@ -55,7 +56,7 @@ function Steps({ current }: { current: Step }) {
           class={index < reached ? "past" : ""}
           aria-current={step === current ? "step" : undefined}
         >
-          {name}
+          {step === "reboot" && ignoresCeph(host) ? "Reboot" : name}
         </li>
       ))}
     </ol>

@@ -29,6 +29,7 @@ export function PlanStep({ host }: { host: Host }) {
   const [reason, setReason] = useState("");
   const [onStuck, setOnStuck] = useState<OnStuck>("fail");
   const [minutes, setMinutes] = useState("");
+  const [ignoreCeph, setIgnoreCeph] = useState(false);
   const starting = useAction({ quiet: true });
   const drain = () =>
     starting.run(() =>
@@ -36,6 +37,7 @@ export function PlanStep({ host }: { host: Host }) {
         reason: reason || null,
         on_stuck: onStuck,
         with_data: withData,
+        ...(ignoreCeph && { ignore_ceph: true }),
         deadline_ms: minutes === "" ? null : Number(minutes) * 60_000,
       }),
     );
@@ -46,6 +48,11 @@ export function PlanStep({ host }: { host: Host }) {
         <Loaded live={live}>{(plan) => <Moves plan={plan} />}</Loaded>
       </Panel>
       {live.value && <Data plan={live.value} withData={withData} />}
+      {live.value?.ceph_obstacle && (
+        <Notice tone="warn" actions={<a href="/storage/ceph">Ceph</a>}>
+          <Because reason={live.value.ceph_obstacle} />
+        </Notice>
+      )}
       <Panel title="Drain options">
         <div class="stack">
           <div class="columns">
@@ -74,6 +81,11 @@ export function PlanStep({ host }: { host: Host }) {
           <Check checked={withData} onValue={setWithData}>
             Also move its volumes and snapshots, so that the host can be removed or reinstalled
           </Check>
+          {host.ceph && (
+            <Check checked={ignoreCeph} onValue={setIgnoreCeph}>
+              Do not wait for Ceph. A reboot may then stop all writes to Ceph
+            </Check>
+          )}
           {starting.error && <Problem error={starting.error} />}
           <div class="row">
             <Button look="main" why={forbidden("operator")} busy={starting.busy} onClick={drain}>

@@ -3,6 +3,7 @@ import { useLive } from "../../api/live";
 import { forbidden } from "../../api/session";
 import { clusterStatus } from "../../api/sources";
 import type { Host } from "../../api/types";
+import { ignoresCeph } from "../../lib/drain";
 import { counted } from "../../lib/format";
 import { callerName } from "../../lib/words";
 import { useAction } from "../../parts/action";
@@ -10,7 +11,7 @@ import { Button } from "../../parts/button";
 import { Ago } from "../../parts/time";
 import { RestoreButtons } from "./restore";
 
-/** The step after the drain: the host is empty and safe to reboot. */
+/** The step after the drain: the host is empty, and safe to reboot unless the drain ignored Ceph. */
 export function RebootStep({ host }: { host: Host }) {
   const { name, cordon, drain, state } = host;
   const moved = drain?.vms.length ?? 0;
@@ -21,9 +22,11 @@ export function RebootStep({ host }: { host: Host }) {
   const condition = data === null ? "is empty" : "runs no VMs";
   const absence = state === "unreachable" ? state : "off";
   const whileOff = data === null ? `is empty and ${absence}` : `is ${absence}`;
-  const title = state === "up" ? `${name} ${condition}: safe to reboot` : `${name} ${whileOff}`;
+  const isRisky = ignoresCeph(host);
+  const verdict = isRisky ? "Ceph was not asked" : "safe to reboot";
+  const title = state === "up" ? `${name} ${condition}: ${verdict}` : `${name} ${whileOff}`;
   return (
-    <section class="safe" aria-labelledby="safe">
+    <section class={isRisky ? "safe risky" : "safe"} aria-labelledby="safe">
       <h2 id="safe">{title}</h2>
       <p>
         The host runs no VMs and accepts no new ones
@@ -35,6 +38,7 @@ export function RebootStep({ host }: { host: Host }) {
         )}
         . {state === "up" ? "When you have finished, restore it." : "Once it is up again, restore it."}
       </p>
+      {isRisky && <strong>Writes to Ceph may stop while {name} is off.</strong>}
       {blocksFailover && (
         <p>
           <strong>No VM can fail over while {name} is off.</strong> The overview shows the remedy.

@@ -1,9 +1,12 @@
-// The cluster's volumes, images and pools.
+// The cluster's volumes, images, pools and Ceph.
 
 import "../../parts/tabs.css";
 
+import { useLive } from "../../api/live";
 import { seesCluster } from "../../api/session";
+import { ceph } from "../../api/sources";
 import { Page } from "../../parts/page";
+import { CephSection } from "./ceph";
 import { ImagesPanel } from "./images";
 import { PoolsPanel } from "./pools";
 import { Volumes } from "./volumes";
@@ -12,11 +15,17 @@ const TABS = {
   Volumes: { href: "/storage", Content: Volumes },
   Images: { href: "/storage/images", Content: ImagesPanel },
   Pools: { href: "/storage/pools", Content: PoolsPanel },
+  Ceph: { href: "/storage/ceph", Content: CephSection },
 };
 
 export function StoragePage({ tab }: { tab: keyof typeof TABS }) {
   const { Content } = TABS[tab];
-  const shown = Object.entries(TABS).filter(([name]) => seesCluster() || name !== "Pools");
+  const clusters = useLive(seesCluster() && tab !== "Ceph" ? ceph(60_000) : null).value?.clusters ?? [];
+  const isHidden: Partial<Record<string, boolean>> = {
+    Pools: !seesCluster(),
+    Ceph: tab !== "Ceph" && clusters.length === 0,
+  };
+  const shown = Object.entries(TABS).filter(([name]) => !isHidden[name]);
   const tabs = (
     <nav class="tabs" aria-label="Kinds of storage">
       {shown.map(([name, { href }]) => (

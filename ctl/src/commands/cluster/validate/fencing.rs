@@ -7,11 +7,11 @@ use drover_proto::{Code, FENCING_CHECK, rpc, v1};
 use drover_views::{CheckResult, ClusterPoolView, HostCheckView};
 use futures_util::{StreamExt, TryStreamExt, stream};
 
-use super::Run;
 use super::hosts::{name_of, with_remedy};
 use super::objects::{self, Disk, SECOND_VM};
 use super::probe::Probe;
-use super::report::{Finding, Outcome, fault, skipped};
+use super::report::{Finding, Outcome, fault};
+use super::{Run, ceph_fencing};
 use crate::commands::host::check::{CONCURRENT_MAX, inspect};
 use crate::failure::Result;
 
@@ -26,9 +26,7 @@ pub async fn check(
 ) -> Result<Finding> {
     check_controllers_refuse(run).await?;
     if pool.kind.as_deref() == Some("ceph") {
-        return Err(skipped(
-            "the controllers refuse a second VM; Ceph's own fencing was not tried, because it leaves a blocklist entry",
-        ));
+        return ceph_fencing::check(run, &pool.name, hosts).await;
     }
     let up = hosts.iter().filter(|host| host.is_reachable());
     let names: Vec<&str> = up.map(|host| name_of(host)).collect();

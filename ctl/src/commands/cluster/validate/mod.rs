@@ -10,6 +10,7 @@
 //! A failed check does not end the run. The run is an operation, so the cluster removes its objects, also if `ctl` is killed.
 
 mod begin;
+mod ceph_fencing;
 mod cleanup;
 mod console;
 mod controllers;

@@ -17,7 +17,7 @@ use super::migrations::share_vendor;
 use super::objects::{self, Disk};
 use super::probe::{Probe, check_room, drop_if_harmed};
 use super::report::{Check, Finding, Report, Subject, fault, has_failed, is_skipped, skipped};
-use super::{Run, cleanup, fencing, snapshots};
+use super::{Run, ceph_fencing, cleanup, fencing, snapshots};
 use crate::failure::Result;
 
 /// Fails if the objects of one pool cannot be removed, because the next pool needs their names.
@@ -99,10 +99,15 @@ impl<'a> PoolTest<'a> {
             }
         }
         if !has_written {
-            for check in [Check::Fencing, Check::Snapshot] {
-                let reason = skipped("no host has written to the pool");
-                report.add(check, Subject::pool(&pool.name), Err(reason));
-            }
+            let unwritten = || Err(skipped("no host has written to the pool"));
+            let fenced = match pool.kind.as_deref() {
+                // This check needs no guest.
+                Some("ceph") => ceph_fencing::check(run, &pool.name, &members).await,
+                _ => unwritten(),
+            };
+            run.record(report, Check::Fencing, Subject::pool(&pool.name), fenced)
+                .await?;
+            report.add(Check::Snapshot, Subject::pool(&pool.name), unwritten());
         } else if let [owner] = members[..]
             && local_pool(owner) == Some(pool.name.as_str())
         {

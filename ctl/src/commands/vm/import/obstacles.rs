@@ -96,7 +96,13 @@ fn check_vms(new: &v1::VmSpec, vms: &[v1::Vm]) -> Result<()> {
 }
 
 fn check_hosts(spec: &v1::VmSpec, pool: &str, hosts: Vec<v1::Host>) -> Result<()> {
-    let mut hosts: Vec<v1::HostSpec> = hosts.into_iter().filter_map(|host| host.spec).collect();
+    let for_guests = |host: v1::Host| {
+        let capacity = host.guest_capacity();
+        let mut spec = host.spec?;
+        spec.capacity = spec.capacity.and(Some(capacity));
+        Some(spec)
+    };
+    let mut hosts: Vec<v1::HostSpec> = hosts.into_iter().filter_map(for_guests).collect();
     hosts.retain(|host| spec.disks.is_empty() || host.pools.iter().any(|has| has == pool));
     if hosts.is_empty() {
         let message = format!("no host has pool {pool}; choose one from `ctl host show` with --pool");

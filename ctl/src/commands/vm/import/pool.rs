@@ -28,7 +28,7 @@ fn local_pool<'a>(vm: &v1::VmSpec, hosts: &'a [v1::Host]) -> Option<&'a str> {
         if !host.is_reachable() {
             continue;
         }
-        let memory_mib = spec.capacity.map_or(0, |has| has.memory_mib);
+        let memory_mib = host.guest_capacity().memory_mib;
         let has_firmware = vm
             .firmware()
             .is_none_or(|firmware| firmware.is_in(&spec.firmware));

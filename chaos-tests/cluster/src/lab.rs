@@ -16,11 +16,15 @@ use std::thread;
 use std::time::Duration;
 
 use drover_capabilities::{Capability, require};
-use drover_chaos_cluster::await_some;
-use drover_chaos_cluster::machine::{FOLDER, assert_built, can_run_guests, groups, remove_group, target_dir};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use tempfile::TempDir;
+
+use crate::machine::{FOLDER, assert_built, can_run_guests, groups, remove_group, sweep, target_dir};
+use crate::{await_some, await_within};
+
+/// A storage host without a leader stays up for three minutes.
+const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(240);
 
 const PROGRAMS: [&str; 5] = [
     "drover-controller",
@@ -30,8 +34,25 @@ const PROGRAMS: [&str; 5] = [
     "ctl",
 ];
 
+/// The root folder of the source code.
 pub fn repository() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("../..")
+}
+
+/// The folder with the tests' programs, and the probe.
+pub fn test_programs() -> (PathBuf, PathBuf) {
+    let target = target_dir().expect("tests run from a target folder");
+    let (binaries, probe) = (target.join("chaos-bin"), target.join("guest/probe"));
+    assert_built(&binaries, &probe, "cargo xtask test");
+    (binaries, probe)
+}
+
+/// The join token in a command's output.
+pub fn token_in(said: &str) -> String {
+    let token = said
+        .split_whitespace()
+        .find(|word| word.starts_with("drover-join_"));
+    token.unwrap_or_else(|| panic!("no token in: {said}")).to_owned()
 }
 
 /// The machines; they end when this is dropped.
@@ -47,9 +68,13 @@ impl Lab {
         if !can_run_guests() || !require(&[Capability::Systemd, Capability::Cgroup2]) {
             return None;
         }
-        let target = target_dir().expect("tests run from a target folder");
-        let (binaries, probe) = (target.join("chaos-bin"), target.join("guest/probe"));
-        assert_built(&binaries, &probe, "cargo xtask test");
+        let (binaries, probe) = test_programs();
+        Some(Self::start(Self::new_folder(&binaries, &probe), machines))
+    }
+
+    /// Creates the folder of a lab with these programs.
+    pub(crate) fn new_folder(binaries: &Path, probe: &Path) -> TempDir {
+        sweep();
         let folder = tempfile::Builder::new()
             // As the clusters' folders are called: what a test that was killed leaves is swept away by the next.
             .prefix(&format!("{FOLDER}{}-lab-", std::process::id()))
@@ -59,14 +84,23 @@ impl Lab {
         fs::create_dir_all(&release).expect("a folder");
         fs::create_dir(folder.path().join("shared")).expect("a folder");
         for program in PROGRAMS {
-            fs::copy(binaries.join(program), release.join(program)).expect("a program that was built");
+            let built = binaries.join(program).canonicalize();
+            let built = built.unwrap_or_else(|error| panic!("{program} in {}: {error}", binaries.display()));
+            if fs::hard_link(&built, release.join(program)).is_err() {
+                fs::copy(&built, release.join(program)).expect("a program can be copied");
+            }
         }
-        fs::copy(&probe, release.join("probe")).expect("the probe");
+        fs::copy(probe, release.join("probe")).expect("the probe");
+        folder
+    }
+
+    /// Boots machines in a [new folder](Self::new_folder). They end with the calling thread.
+    pub(crate) fn start(folder: TempDir, machines: &[(&str, &str)]) -> Self {
         let group = groups()
             .expect("cgroup2 is mounted")
             .join(folder.path().file_name().expect("a folder has a name"));
         fs::create_dir(&group).expect("a control group");
-        let script = repository().join("chaos-tests/cluster/tests/cluster/lab/lab.sh");
+        let script = repository().join("chaos-tests/cluster/src/lab/lab.sh");
         let mut child = Command::new("setpriv")
             .args(["--pdeathsig", "KILL", "unshare", "--net", "sh"])
             .args([&script, folder.path(), &group])
@@ -85,7 +119,53 @@ impl Lab {
                 said.trim() == "running"
             });
         }
-        Some(lab)
+        lab
+    }
+
+    /// Boots a machine that is off. Its services may still be starting afterwards.
+    pub fn boot(&self, machine: &str, address: &str) {
+        self.await_off(machine);
+        let init = self.folder_of(machine).join("init");
+        fs::remove_file(&init).expect("the machine has run");
+        fs::write(self.folder.path().join("boot"), format!("{machine}={address}\n")).expect("the lab runs");
+        await_some(&format!("{machine} to boot"), || {
+            match fs::read_to_string(&init) {
+                Ok(pid) if pid.ends_with('\n') => Ok(()),
+                _ => Err(self.log(machine)),
+            }
+        });
+        self.await_on(machine, "systemctl is-active basic.target", |_| true);
+    }
+
+    /// Discards the system of a machine that is off. Its other disks stay.
+    pub fn erase_system(&self, machine: &str) {
+        self.await_off(machine);
+        // Its last processes may still write there.
+        let changes = self.folder_of(machine).join("changes");
+        fs::rename(&changes, changes.with_extension(self.init(machine).to_string())).expect("a system");
+    }
+
+    /// The folder that has the machines' files, and their `/mnt/shared` as `shared`.
+    pub fn folder(&self) -> &Path {
+        self.folder.path()
+    }
+
+    fn folder_of(&self, machine: &str) -> PathBuf {
+        self.folder.path().join("machines").join(machine)
+    }
+
+    /// Whether the machine runs. The process id of one that is off may have passed to another process.
+    pub fn is_on(&self, machine: &str) -> bool {
+        let pid = fs::read_to_string(self.folder_of(machine).join("init")).unwrap_or_default();
+        let process = Path::new("/proc").join(pid.trim());
+        let groups = fs::read_to_string(process.join("cgroup")).unwrap_or_default();
+        let own = self.group.file_name().unwrap_or_default().to_string_lossy();
+        groups.contains(&*own) && process.join("root").exists()
+    }
+
+    /// The path at which this process finds an absolute path of a running machine.
+    pub fn path(&self, machine: &str, path: &str) -> PathBuf {
+        format!("/proc/{}/root{path}", self.init(machine)).into()
     }
 
     /// The folder in which the machines run commands.
@@ -95,7 +175,7 @@ impl Lab {
 
     /// The process id of a machine's systemd.
     fn init(&self, machine: &str) -> Pid {
-        let file = self.folder.path().join("machines").join(machine).join("init");
+        let file = self.folder_of(machine).join("init");
         let text = fs::read_to_string(file).expect("a machine of the lab");
         Pid::from_raw(text.trim().parse().expect("a process id"))
     }
@@ -124,15 +204,16 @@ impl Lab {
 
     /// Opens a machine's file, which stays readable when the machine is off.
     pub fn open(&self, machine: &str, path: &str) -> fs::File {
-        fs::File::open(format!("/proc/{}/root{path}", self.init(machine))).expect("the file exists")
+        fs::File::open(self.path(machine, path)).expect("the file exists")
     }
 
     /// Waits until a machine has shut down. Runs no command there: systemd would stop it, and `nsenter` with it.
     pub fn await_off(&self, machine: &str) {
-        let root = format!("/proc/{}/root", self.init(machine));
-        await_some(&format!("{machine} to be off"), || match fs::metadata(&root) {
-            Ok(_) => Err(self.log(machine)),
-            Err(_) => Ok(()),
+        await_within(SHUTDOWN_TIMEOUT, &format!("{machine} to be off"), || {
+            match self.is_on(machine) {
+                true => Err(self.log(machine)),
+                false => Ok(()),
+            }
         });
     }
 
@@ -142,30 +223,45 @@ impl Lab {
     }
 
     fn log(&self, machine: &str) -> String {
-        let log = self.folder.path().join("machines").join(machine).join("log");
+        let log = self.folder_of(machine).join("log");
         fs::read_to_string(log).unwrap_or_default()
+    }
+
+    /// A command that runs `script` on a machine, and fails if the machine is off.
+    pub(crate) fn command(&self, machine: &str, script: &str) -> Command {
+        if !self.is_on(machine) {
+            let mut refusal = Command::new("sh");
+            refusal.args(["-c", "echo the machine is off; false"]);
+            return refusal;
+        }
+        let target = format!("--target={}", self.init(machine));
+        let mut command = Command::new("nsenter");
+        command
+            .args([&target, "--mount", "--pid", "--uts", "--ipc", "--cgroup", "--net"])
+            .args(["--root", "env", "-i", "HOME=/root"])
+            .args(["PATH=/usr/sbin:/usr/bin:/sbin:/bin", "BASH_ENV=/root/environment"])
+            .args(["bash", "-ec", &format!("cd /root/drover; {script}")]);
+        command
     }
 
     /// What `script` says on a machine, and whether it went well.
     pub fn try_on(&self, machine: &str, script: &str) -> (bool, String) {
-        let target = format!("--target={}", self.init(machine));
-        let ran = Command::new("nsenter")
-            .args([&target, "--mount", "--pid", "--uts", "--ipc", "--cgroup", "--net"])
-            .args(["--root", "env", "-i", "HOME=/root"])
-            .args(["PATH=/usr/sbin:/usr/bin:/sbin:/bin", "BASH_ENV=/root/environment"])
-            .args(["bash", "-ec", &format!("cd /root/drover; {script}")])
+        let ran = self
+            .command(machine, script)
             .output()
             .expect("nsenter of util-linux");
         let said = [ran.stdout, ran.stderr].concat();
         (ran.status.success(), String::from_utf8_lossy(&said).into_owned())
     }
 
+    /// The output of a script that must succeed.
     pub fn on(&self, machine: &str, script: &str) -> String {
         let (is_well, said) = self.try_on(machine, script);
         assert!(is_well, "{machine}: {script}\n{said}\n{}", self.journal(machine));
         said
     }
 
+    /// Repeats a script until it succeeds and its output `fits`.
     pub fn await_on(&self, machine: &str, script: &str, fits: impl Fn(&str) -> bool) -> String {
         await_some(&format!("{machine}: {script}"), || {
             let (is_well, said) = self.try_on(machine, script);
@@ -183,6 +279,7 @@ impl Lab {
         self.await_on(machine, script, |said| said.lines().count() == 1)
     }
 
+    /// The last lines that Drover's daemons have logged.
     pub fn journal(&self, machine: &str) -> String {
         self.try_on(machine, "journalctl --no-pager --lines 60 -u 'drover-*'")
             .1

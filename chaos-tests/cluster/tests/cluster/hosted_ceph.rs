@@ -1,0 +1,99 @@
+//! Ceph on three packaged machines. The set-up takes a minute, so each test is a sequence of steps that begin with a healthy
+//! Ceph. Writers run throughout, and must lose nothing. `DROVER_STEPS=NAME,…` runs only some steps.
+
+mod disks;
+mod foreign;
+mod gate;
+mod hosts;
+mod join;
+mod outages;
+mod quick_start;
+
+use drover_capabilities::require;
+use drover_chaos_cluster::lab::test_programs;
+use drover_chaos_cluster::machine::target_dir;
+use drover_chaos_cluster::storage_site::{NEEDS, Site, items, log};
+use serde_json::Value;
+
+const RUNBOOK: &str = "runbooks/ceph.md";
+const STATUS: &str = "ctl ceph status";
+/// A busy test machine must not cause a failover.
+const LONG_LEASE: &str = "ctl cluster set --lease 10s";
+
+type Step = (&'static str, fn(&mut Site));
+
+/// Machines without Drover; `None` if the test is skipped.
+fn machines() -> Option<Site> {
+    require(&NEEDS).then(|| {
+        let (binaries, probe) = test_programs();
+        Site::boot(
+            &binaries,
+            &probe,
+            &target_dir().expect("a target folder").join("debug/xtask"),
+        )
+    })
+}
+
+/// A cluster without Ceph; `None` if the test is skipped.
+fn cluster() -> Option<Site> {
+    let site = machines()?;
+    site.form_cluster();
+    site.admin().run(LONG_LEASE);
+    Some(site)
+}
+
+fn run_with_writers(mut site: Site, steps: &[Step]) {
+    let chosen = std::env::var("DROVER_STEPS").ok();
+    site.create_writers();
+    for (name, step) in steps {
+        if chosen
+            .as_ref()
+            .is_none_or(|chosen| chosen.split(',').any(|word| word == *name))
+        {
+            site.await_health();
+            site.spread_writers();
+            log(&format!("==== {name}"));
+            step(&mut site);
+        }
+    }
+    assert_eq!(site.count_writes().1, 0, "flushed writes are lost");
+}
+
+/// Waits until Ceph's own map has the flag `noout` on exactly these OSDs.
+fn await_noout(site: &Site, expected: &[u64]) {
+    site.admin().await_json("ceph osd dump --format json", |map| {
+        let flagged = items(&map["osds"])
+            .iter()
+            .filter(|osd| items(&osd["state"]).contains(&"noout".into()));
+        let numbers: Vec<u64> = flagged.filter_map(|osd| osd["osd"].as_u64()).collect();
+        numbers == expected && !mentions(&map["flags"], "noout")
+    });
+}
+
+/// The UUIDs in Ceph's own map, by OSD number.
+fn osd_uuids(site: &Site) -> Vec<Value> {
+    let map = site.admin().json("ceph osd dump --format json");
+    items(&map["osds"])
+        .iter()
+        .map(|osd| osd["uuid"].clone())
+        .collect()
+}
+
+fn await_drain(site: &Site, host: &str, fits: impl Fn(&Value) -> bool) {
+    site.admin()
+        .await_json(&format!("ctl host show {host} -o json"), |host| {
+            fits(&host["drain"])
+        });
+}
+
+/// Waits until the host's drain names this obstacle. The drain must not end meanwhile.
+fn await_obstacle(site: &Site, host: &str, words: &str) {
+    await_drain(site, host, |drain| {
+        assert_ne!(drain["phase"], "empty", "{host} is declared safe to reboot");
+        mentions(&drain["ceph_obstacle"]["message"], words)
+    });
+}
+
+fn mentions(text: &Value, words: &str) -> bool {
+    text.as_str().is_some_and(|text| text.contains(words))
+}

@@ -1,0 +1,95 @@
+//! Drains and maintenance runs wait for the managed Ceph, and a validation tests its fencing.
+
+use std::time::{Duration, Instant};
+
+use drover_chaos_cluster::storage_site::Site;
+
+use super::{STATUS, await_drain, await_noout, await_obstacle, cluster, run_with_writers};
+use crate::quickstart::assert_has;
+
+/// Longer than the quiet period, after which a gate that ignored the recovery would open.
+const HELD_RECOVERY: Duration = Duration::from_secs(25);
+
+fn dead_osd(site: &mut Site) {
+    let admin = site.admin();
+    admin.run("ceph osd set-group noout osd.1");
+    site.on("node3").run("systemctl stop ceph-osd@2");
+    admin.run("ctl host drain node1 --no-wait");
+    await_obstacle(site, "node1", "osd.2 on node3 is down");
+
+    // The host of the dead OSD passes the older drain.
+    assert_has(&admin.run("ctl host drain node3"), "safe to reboot");
+    site.on("node3").run("systemctl start ceph-osd@2");
+    await_obstacle(site, "node1", "node3 holds the maintenance permit");
+    admin.run("ctl host restore node3");
+    await_drain(site, "node1", |drain| drain["phase"] == "empty");
+    await_noout(site, &[0, 1]);
+
+    site.on("node2").run("systemctl stop ceph-osd@1");
+    await_drain(site, "node1", |drain| {
+        drain["phase"] == "failed" && drain["reason"]["code"] == "ceph_unsafe"
+    });
+    admin.await_words(STATUS, "node1 is no longer safe to reboot");
+    let forced = admin.run("ctl host drain node3 --ignore-ceph");
+    assert!(
+        forced.contains("Ceph was not asked") && !forced.contains("safe to reboot"),
+        "{forced}"
+    );
+
+    site.on("node2").run("systemctl start ceph-osd@1");
+    admin.run("ctl host restore node3; ctl host restore node1");
+    // The administrator's flag stays.
+    await_noout(site, &[1]);
+    admin.run("ceph osd unset-group noout osd.1");
+}
+
+/// Without node1, the objects that node2 has missed would have only one copy.
+fn slow_recovery(site: &mut Site) {
+    let mut run = site.begin_maintenance("node3", "node2,node1");
+    site.reboot(
+        &mut run,
+        "node2",
+        "ceph osd set norecover; for n in {1..8}; do rados -p drover put missed$n ssh.sh; done",
+    );
+    await_obstacle(site, "node1", "waiting for Ceph");
+    let since = Instant::now();
+    await_drain(site, "node1", |drain| {
+        assert_eq!(
+            drain["phase"], "moving",
+            "the drain has not waited for the recovery"
+        );
+        since.elapsed() > HELD_RECOVERY
+    });
+    site.admin().run("ceph osd unset norecover");
+    // The listing needs every placement group.
+    site.reboot(&mut run, "node1", "rados -p drover ls > /dev/null; for n in {1..8}; do rados -p drover get missed$n - | cmp ssh.sh; done");
+    assert_has(&run.finish(), "all 2 hosts are done");
+    await_noout(site, &[]);
+}
+
+fn fencing(site: &mut Site) {
+    let admin = site.admin();
+    // No probe starts on a cordoned host, so the test is the same without KVM.
+    site.on_all("ctl host cordon $(hostname)");
+    let validate = || admin.run("ctl cluster validate || true");
+    assert_has(&validate(), "Ceph fences a lost writer");
+    admin.run("rados -p drover ls > objects; ! grep fencing_ objects");
+
+    site.on("node2")
+        .run("systemctl set-environment DROVER_SEEDED_BUG=no-blocklist; systemctl restart drover-agent");
+    admin.await_words("ctl cluster validate | grep -E '^failed +fencing'", "node2: ");
+}
+
+#[test]
+fn hosts_are_safe_to_reboot_only_while_ceph_can_do_without_them() {
+    let Some(site) = cluster() else { return };
+    site.join_ceph();
+    run_with_writers(
+        site,
+        &[
+            ("dead-osd", dead_osd),
+            ("slow-recovery", slow_recovery),
+            ("fencing", fencing),
+        ],
+    );
+}

@@ -1,0 +1,427 @@
+//! Explains what is wrong with a Ceph, with a remedy for each problem. The codes are stable, because alerts use them.
+
+use std::collections::BTreeSet;
+
+use drover_proto::ceph::{COPIES, MONITORS};
+use drover_proto::v1::{CephCluster, CephDaemon, CephHealth, CephPhase, CephProblem};
+use drover_state::State;
+
+use super::reading::{Reading, with_disk};
+use super::removal::Obstacle;
+use super::removal_checks::{remove_command, space_by_host};
+use super::verdict::is_withdrawn;
+use super::watch::Watch;
+
+const NEAR_FULL_PERCENT: u128 = 75;
+/// How full a host's other disks may become by rebuilding one of its disks, in percent.
+const REBUILT_PERCENT_MAX: u128 = 85;
+const PERMIT_AGE_MS_MAX: u64 = 3_600_000;
+/// The flags of the OSD map that stop I/O, the detection of failures, or repairs.
+const HARMFUL_FLAGS: [&str; 9] = [
+    "pauserd",
+    "pausewr",
+    "noup",
+    "nodown",
+    "noin",
+    "noout",
+    "nobackfill",
+    "norebalance",
+    "norecover",
+];
+/// Ceph's health checks, each with the problem that makes it redundant.
+const EXPLAINED: [(&str, &str); 14] = [
+    ("OSD_DOWN", "disk_down"),
+    ("OSD_HOST_DOWN", "disk_down"),
+    ("OSD_ROOT_DOWN", "disk_down"),
+    ("MON_DOWN", "monitor_down"),
+    ("MGR_DOWN", "no_manager"),
+    ("PG_DEGRADED", "copies_missing"),
+    ("PG_AVAILABILITY", "writes_blocked"),
+    ("OSD_NEARFULL", "near_full"),
+    ("POOL_NEARFULL", "near_full"),
+    ("OSD_FULL", "full"),
+    ("POOL_FULL", "full"),
+    ("OSDMAP_FLAGS", "flags_set"),
+    ("MON_CLOCK_SKEW", "clocks"),
+    ("TOO_FEW_OSDS", "incomplete"),
+];
+const ADD_SPACE: &str = "add a disk to each storage host, or delete volumes and snapshots";
+const BRING_BACK: &str = "bring back the hosts and disks that are down, or replace them";
+const WAIT_OR_INSPECT: &str = "wait; if this lasts for minutes, see `ceph health detail`";
+const WAIT: &str = "wait; this ends by itself";
+
+fn warning(code: &str, message: impl Into<String>, remedy: impl Into<String>) -> CephProblem {
+    CephProblem {
+        code: code.to_owned(),
+        severity: CephHealth::Warning.into(),
+        message: message.into(),
+        remedy: remedy.into(),
+    }
+}
+
+fn error(code: &str, message: impl Into<String>, remedy: &str) -> CephProblem {
+    CephProblem {
+        severity: CephHealth::Error.into(),
+        ..warning(code, message, remedy)
+    }
+}
+
+pub(super) fn no_answer(message: String) -> CephProblem {
+    let remedy = "check that most monitors run (`systemctl status 'ceph-mon@*'` on their hosts), and that the hosts reach them";
+    error("no_answer", message, remedy)
+}
+
+pub(super) fn of_daemon(
+    state: &State,
+    record: &CephCluster,
+    watch: &Watch,
+    reading: Option<&Reading>,
+    daemon: &CephDaemon,
+) -> Option<CephProblem> {
+    let (name, host) = (with_disk(daemon), &daemon.host);
+    if daemon.phase() == CephPhase::Joining {
+        let remedy = match daemon.is_osd() {
+            true => format!(
+                "repeat `ctl ceph join DISK` (or `--file SIZE`) on {host}, or run `{}`",
+                remove_command(daemon)
+            ),
+            false => format!("repeat `ctl ceph join` on {host}"),
+        };
+        return Some(warning(
+            "join_unfinished",
+            format!("{name} has not finished joining"),
+            remedy,
+        ));
+    }
+    if daemon.is_leaving() {
+        let (cause, remedy) = removal_progress(state, record, watch, reading, daemon);
+        return Some(warning(
+            "removal_waits",
+            format!("{name} is being removed: {cause}"),
+            remedy,
+        ));
+    }
+    let reading = reading?;
+    if !reading.is_up(daemon)? {
+        let code = if daemon.is_osd() {
+            "disk_down"
+        } else {
+            "monitor_down"
+        };
+        return Some(warning(
+            code,
+            format!("{name} is down"),
+            remedy_for_down(state, record, daemon),
+        ));
+    }
+    let osd = reading.osd(&daemon.id)?;
+    if !osd.is_in && daemon.phase() == CephPhase::Ready {
+        let remedy = format!("run `ceph osd in {}`, or remove the disk", osd.number);
+        return Some(warning(
+            "disk_out",
+            format!("{name} is marked out, and gets no data"),
+            remedy,
+        ));
+    }
+    let percent = (u128::from(osd.used_bytes) * 100).checked_div(osd.size_bytes.into())?;
+    (percent >= NEAR_FULL_PERCENT)
+        .then(|| warning("near_full", format!("{name} is {percent} % full"), ADD_SPACE))
+}
+
+fn remedy_for_down(state: &State, record: &CephCluster, daemon: &CephDaemon) -> String {
+    let host = &daemon.host;
+    match daemon.osd {
+        _ if state.ceph().has_permit(host) => {
+            format!("finish the maintenance of {host}, and run `ctl host restore {host}`")
+        }
+        _ if !record.managed || host.is_empty() => "start it, or replace it with Ceph's own tools".to_owned(),
+        _ if !state.host_is_reachable(host) => {
+            format!("bring {host} back; if it is gone for good, run `ctl host remove {host}`")
+        }
+        Some(number) => format!(
+            "see `journalctl -u ceph-osd@{number}` on {host}; if the disk is dead, add a new one with `ctl ceph join DISK`, and run `{} --lost`",
+            remove_command(daemon)
+        ),
+        None => format!("see `journalctl -u ceph-mon@{host}` on {host}, and repeat `ctl ceph join` there"),
+    }
+}
+
+/// What a removal waits for, and the remedy.
+fn removal_progress(
+    state: &State,
+    record: &CephCluster,
+    watch: &Watch,
+    reading: Option<&Reading>,
+    daemon: &CephDaemon,
+) -> (String, String) {
+    let Some(reading) = reading else {
+        return (
+            "Ceph does not answer".to_owned(),
+            "bring back most of the monitors".to_owned(),
+        );
+    };
+    if let Some(fault) = watch.attempts.failure_for(&daemon.id) {
+        let remedy = "the step is retried; if it keeps failing, repeat `ctl ceph join` on a monitor's host";
+        return (format!("a step has failed: {}", fault.message), remedy.to_owned());
+    }
+    let command = remove_command(daemon);
+    let (cause, remedy) = match watch.removals.obstacle(state, record, reading, daemon) {
+        None => ("it is being deleted from Ceph", WAIT.to_owned()),
+        Some(Obstacle::Confirming) => ("confirming that the other disks have all data", WAIT.to_owned()),
+        Some(Obstacle::Copying) => (
+            "its data is not yet copied to other disks",
+            format!("wait; the copies need free space and working disks on {COPIES} hosts"),
+        ),
+        Some(Obstacle::LastCopy) => (
+            "it may have the last copy of some data",
+            format!(
+                "bring back the disks that are down, add new ones, or give that data up with `{command} --lost --abandon-data`"
+            ),
+        ),
+        Some(Obstacle::Maintenance) => (
+            "a storage host is in maintenance, or another monitor goes first",
+            "end the maintenance with `ctl host restore`".to_owned(),
+        ),
+        Some(Obstacle::Quorum) => (
+            "the other monitors would have no quorum",
+            "start those that are down, or run `ctl ceph join --monitor` on another host".to_owned(),
+        ),
+    };
+    (cause.to_owned(), remedy)
+}
+
+/// The problems that need no answer from Ceph.
+pub(super) fn of_records(
+    state: &State,
+    record: &CephCluster,
+    watch: &Watch,
+    now_ms: u64,
+) -> Vec<CephProblem> {
+    let mut problems = Vec::new();
+    if record.managed && record.pools.is_empty() {
+        problems.push(incomplete(record));
+    }
+    if watch.attempts.is_noout_denied {
+        problems.push(warning(
+            "noout_denied",
+            "Drover's key may not change the flag noout, so Ceph may move data during a long maintenance",
+            "add to the key's monitor caps: allow command \"osd set-group\" with flags=noout, allow command \"osd unset-group\" with flags=noout",
+        ));
+    }
+    let Some(permit) = state
+        .ceph()
+        .permit
+        .as_ref()
+        .filter(|permit| record.gates(&permit.host))
+    else {
+        return problems;
+    };
+    let host = &permit.host;
+    if now_ms.saturating_sub(permit.since_ms) >= PERMIT_AGE_MS_MAX {
+        problems.push(warning(
+            "permit_old",
+            format!("{host} has held the maintenance permit for over an hour, so Ceph does not rebuild its data, and other drains wait"),
+            format!("run `ctl host restore {host}`, or `ctl host uncordon {host}` if it stays down"),
+        ));
+    }
+    let drain = state.host(host).and_then(|host| host.drain.as_ref());
+    if let Some(why) = drain
+        .filter(|drain| is_withdrawn(state, host, drain))
+        .and_then(|drain| drain.reason.as_ref())
+    {
+        problems.push(warning(
+            "drain_unsafe",
+            format!("{host} is no longer safe to reboot: {}", why.message),
+            format!("keep {host} running until its drain is empty again"),
+        ));
+    }
+    problems
+}
+
+fn incomplete(record: &CephCluster) -> CephProblem {
+    let is_ready = |daemon: &&CephDaemon| daemon.phase() == CephPhase::Ready && !daemon.host.is_empty();
+    let hosts: BTreeSet<&String> = record.osds().filter(is_ready).map(|osd| &osd.host).collect();
+    let monitors = record.monitors().filter(is_ready).count();
+    let (message, remedy) = match (
+        COPIES.saturating_sub(hosts.len()),
+        MONITORS.saturating_sub(monitors),
+    ) {
+        (0, 0) => (
+            "the pool does not exist".to_owned(),
+            "repeat `ctl ceph join` on a storage host",
+        ),
+        (0, missing) => (
+            format!("the pool needs {missing} more monitor(s)"),
+            "run `ctl ceph join --monitor` on another host",
+        ),
+        (missing, _) => (
+            format!("the pool needs {missing} more host(s) with a disk"),
+            "run `ctl ceph join DISK` on another host",
+        ),
+    };
+    warning("incomplete", message, remedy)
+}
+
+/// The problems of the data's copies and space.
+pub(super) fn of_data(record: &CephCluster, reading: &Reading) -> Vec<CephProblem> {
+    let mut problems = Vec::new();
+    let usage = reading.map.usage.unwrap_or_default();
+    let share = |groups: u32| format!("{groups} of {} placement groups", usage.placement_groups);
+    // The map shows a lost host earlier than the statistics do. Only the managed pool has a known number of copies.
+    let space = space_by_host(record, reading, "");
+    let hosts = (record.managed && !record.pools.is_empty()).then_some(space.len());
+    let repair = match reading
+        .daemons()
+        .all(|daemon| reading.is_up(&daemon) == Some(true))
+    {
+        true => WAIT_OR_INSPECT,
+        false => BRING_BACK,
+    };
+    let stops_copying = |flag: &String| matches!(flag.as_str(), "norecover" | "nobackfill" | "norebalance");
+    let (copies, finish) = match reading.map.flags.iter().any(stops_copying) {
+        true => ("has yet to copy", "unset the flags that pause Ceph's recovery"),
+        false => ("is copying", WAIT),
+    };
+    if hosts.is_some_and(|hosts| hosts < COPIES - 1) {
+        problems.push(error(
+            "writes_blocked",
+            "reads and writes wait, because fewer than two hosts have a disk up",
+            BRING_BACK,
+        ));
+    } else if usage.inactive_groups > 0 {
+        let message = format!(
+            "{} are not known to be active, so reads and writes may wait",
+            share(usage.inactive_groups)
+        );
+        problems.push(error("writes_blocked", message, repair));
+    }
+    if hosts == Some(COPIES - 1) {
+        let message = "two copies remain and cannot be rebuilt, because only two hosts have a disk up";
+        let remedy = "bring back the third host or its disk, or run `ctl ceph join DISK` on a third host";
+        problems.push(warning("copies_missing", message, remedy));
+    } else if usage.degraded_groups > 0 {
+        let remedy = if usage.recovering_groups > 0 {
+            finish
+        } else {
+            repair
+        };
+        problems.push(warning(
+            "copies_missing",
+            format!("{} lack a copy", share(usage.degraded_groups)),
+            remedy,
+        ));
+    }
+    if usage.recovering_groups > 0 {
+        problems.push(warning(
+            "recovering",
+            format!("Ceph {copies} the data of {}", share(usage.recovering_groups)),
+            finish,
+        ));
+    }
+    if let Some(check) = find_check(reading, "OSD_FULL").or_else(|| find_check(reading, "POOL_FULL")) {
+        let message = format!("writes wait, because Ceph is full: {}", check.message);
+        problems.push(error("full", message, ADD_SPACE));
+    }
+    for (host, space) in space.iter().filter(|_| hosts == Some(COPIES)) {
+        let rest = space.size() - space.sizes.iter().copied().max().unwrap_or(0);
+        if rest > 0 && space.used * 100 > rest * REBUILT_PERCENT_MAX {
+            problems.push(warning(
+                "no_room_to_rebuild",
+                format!("if the largest disk of {host} fails, its other disks have no room for the data"),
+                format!("add a disk to {host}, or add a fourth storage host"),
+            ));
+        }
+    }
+    problems
+}
+
+/// The problems of monitors, managers and flags.
+pub(super) fn of_services(record: &CephCluster, reading: &Reading) -> Vec<CephProblem> {
+    let (map, mut problems) = (&reading.map, Vec::new());
+    if record.managed && !record.pools.is_empty() && map.monitors.len() < MONITORS {
+        let message = format!(
+            "Ceph has only {} of {MONITORS} monitors, and stops if one fails",
+            map.monitors.len()
+        );
+        problems.push(warning(
+            "few_monitors",
+            message,
+            "run `ctl ceph join --monitor` on another host",
+        ));
+    }
+    if !map.has_manager {
+        let message = "Ceph has no manager, so its usage is unknown, and drains of storage hosts wait";
+        problems.push(warning(
+            "no_manager",
+            message,
+            "see `systemctl status 'ceph-mgr@*'` on the monitors' hosts",
+        ));
+    }
+    if let Some(check) = find_check(reading, "MON_CLOCK_SKEW") {
+        problems.push(warning(
+            "clocks",
+            check.message.as_str(),
+            "run `timedatectl set-ntp true` on the monitors' hosts",
+        ));
+    }
+    for flag in HARMFUL_FLAGS
+        .into_iter()
+        .filter(|flag| map.flags.iter().any(|set| set == flag))
+    {
+        let name = if flag.starts_with("pause") { "pause" } else { flag };
+        let remedy = format!("when it is no longer needed, run `ceph osd unset {name}`");
+        problems.push(warning(
+            "flags_set",
+            format!("the flag {flag} is set for all of Ceph"),
+            remedy,
+        ));
+    }
+    let unrecorded = map
+        .osds
+        .iter()
+        .filter(|osd| osd.noout && !record.flagged_osds.contains(&osd.number));
+    let unrecorded: Vec<String> = unrecorded.map(|osd| format!("osd.{}", osd.number)).collect();
+    if !unrecorded.is_empty() {
+        problems.push(warning(
+            "flags_set",
+            format!(
+                "the flag noout is set on {}, and Drover will not clear it",
+                unrecorded.join(", ")
+            ),
+            format!(
+                "when it is no longer needed, run `ceph osd unset-group noout {}`",
+                unrecorded.join(" ")
+            ),
+        ));
+    }
+    problems
+}
+
+fn find_check<'a>(reading: &'a Reading, code: &str) -> Option<&'a CephProblem> {
+    reading.map.checks.iter().find(|check| check.code == code)
+}
+
+/// Ceph's own health checks, except those that `known` problems or Drover's flags explain.
+pub(super) fn other_checks(reading: &Reading, known: &[CephProblem]) -> Vec<CephProblem> {
+    let is_explained = |code: &str| match code {
+        "OSD_FLAGS" => reading.map.osds.iter().any(|osd| osd.noout),
+        _ => EXPLAINED
+            .iter()
+            .any(|(check, by)| *check == code && known.iter().any(|problem| problem.code == *by)),
+    };
+    let convert = |check: &CephProblem| {
+        let remedy = "see `ceph health detail`";
+        // Drover uses none of the managers' modules.
+        match check.severity() == CephHealth::Error && !check.code.starts_with("MGR_MODULE_") {
+            true => error(&check.code, check.message.as_str(), remedy),
+            false => warning(&check.code, check.message.as_str(), remedy),
+        }
+    };
+    reading
+        .map
+        .checks
+        .iter()
+        .filter(|check| !is_explained(&check.code))
+        .map(convert)
+        .collect()
+}

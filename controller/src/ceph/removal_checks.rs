@@ -1,0 +1,177 @@
+//! Refuses a removal that could not finish, or would lose data. `removal` checks the data again before it deletes a disk.
+
+use std::collections::BTreeMap;
+
+use drover_proto::ceph::COPIES;
+use drover_proto::v1::{CephCluster, CephDaemon, CephPhase, RemoveCephDiskRequest};
+use drover_proto::{ApiError, Code};
+
+use super::reading::{Reading, destroy_question, with_host};
+
+/// How full the remaining disks may become, in percent. Ceph warns at 85, and stops copying at 90.
+const FILL_PERCENT_MAX: u128 = 80;
+
+/// The space of one host's disks, in bytes.
+#[derive(Debug, Default)]
+pub(super) struct HostSpace {
+    /// The sizes of the disks that take data.
+    pub(super) sizes: Vec<u128>,
+    /// The data on all of its disks.
+    pub(super) used: u128,
+}
+
+impl HostSpace {
+    pub(super) fn size(&self) -> u128 {
+        self.sizes.iter().sum()
+    }
+}
+
+/// The space of each host that has an OSD up, if the OSD with the UUID `without` takes no data.
+pub(super) fn space_by_host<'a>(
+    record: &'a CephCluster,
+    reading: &Reading,
+    without: &str,
+) -> BTreeMap<&'a str, HostSpace> {
+    let mut hosts: BTreeMap<&str, HostSpace> = BTreeMap::new();
+    for daemon in record.osds() {
+        let Some(osd) = reading.osd(&daemon.id).filter(|osd| osd.up) else {
+            continue;
+        };
+        let machine = if daemon.host.is_empty() {
+            &daemon.address
+        } else {
+            &daemon.host
+        };
+        let space = hosts.entry(machine.as_str()).or_default();
+        space.used += u128::from(osd.used_bytes);
+        if osd.is_in && !daemon.is_leaving() && daemon.id != without {
+            // The managers learn the size of a new disk some seconds after its start.
+            let size = if osd.size_bytes == 0 {
+                daemon.size_bytes
+            } else {
+                osd.size_bytes
+            };
+            space.sizes.push(size.into());
+        }
+    }
+    hosts
+}
+
+/// The command that removes this disk.
+pub(super) fn remove_command(osd: &CephDaemon) -> String {
+    format!("ctl ceph remove-disk {}:{}", osd.host, osd.name())
+}
+
+fn refuse(message: String) -> Result<(), ApiError> {
+    Err(ApiError::new(Code::CephUnsafe, message))
+}
+
+/// Whether the request needs [`check_disk`]. The others are harmless, repeat an accepted one, or are refused by `apply`.
+pub(crate) fn needs_check(record: &CephCluster, osd: &CephDaemon, asked: &RemoveCephDiskRequest) -> bool {
+    let is_repeated = osd.is_leaving() && (osd.lost, osd.abandon_data) == (asked.lost, asked.abandon_data);
+    if asked.cancel || is_repeated || osd.phase() == CephPhase::Purging {
+        return false;
+    }
+    asked.lost || !(asked.abandon_data || record.pools.is_empty())
+}
+
+pub(crate) fn check_disk(
+    record: &CephCluster,
+    reading: &Reading,
+    daemon: &CephDaemon,
+    asked: &RemoveCephDiskRequest,
+) -> Result<(), ApiError> {
+    let Some(osd) = reading.started_osd(&daemon.id) else {
+        return Ok(());
+    };
+    let name = with_host(daemon);
+    if asked.lost {
+        return match osd.up {
+            true => refuse(format!(
+                "{name} is up, so it is not lost; remove it without --lost"
+            )),
+            false if asked.abandon_data || record.pools.is_empty() => Ok(()),
+            false => check_lost(reading, &[daemon]),
+        };
+    }
+    let Some(lack) = lack_of_room(record, reading, daemon) else {
+        return Ok(());
+    };
+    let if_dead = if osd.up {
+        ""
+    } else {
+        ", or use --lost if the disk is dead"
+    };
+    refuse(format!(
+        "without {name}, {lack}; add the new disk first with `ctl ceph join DISK`{if_dead}"
+    ))
+}
+
+fn lack_of_room(record: &CephCluster, reading: &Reading, daemon: &CephDaemon) -> Option<String> {
+    let mut hosts = space_by_host(record, reading, &daemon.id);
+    let used: u128 = hosts.values().map(|space| space.used).sum();
+    // A disk that is down reports no usage, and an average over the other hosts replaces it.
+    let others = hosts.iter().filter(|(host, _)| **host != daemon.host.as_str());
+    let per_other_host =
+        others.clone().map(|(_, space)| space.used).sum::<u128>() / others.count().max(1) as u128;
+    hosts.retain(|_, space| !space.sizes.is_empty());
+    if hosts.len() < COPIES {
+        return Some(format!(
+            "fewer than {COPIES} hosts have a working disk for the pool's {COPIES} copies"
+        ));
+    }
+    // With three hosts, each holds a whole copy.
+    let (needed, size): (u128, u128) = match hosts.get(daemon.host.as_str()) {
+        _ if hosts.len() > COPIES => (used, hosts.values().map(HostSpace::size).sum()),
+        Some(own) => (per_other_host, own.size()),
+        None => (used / COPIES as u128, hosts.values().map(HostSpace::size).min()?),
+    };
+    let percent = (needed * 100).checked_div(size)?;
+    (percent >= FILL_PERCENT_MAX).then(|| {
+        format!(
+            "the disks that take its data would be {percent} % full, and must stay below {FILL_PERCENT_MAX} %"
+        )
+    })
+}
+
+fn check_lost(reading: &Reading, osds: &[&CephDaemon]) -> Result<(), ApiError> {
+    let is_safe = reading.is_available() || reading.answer(&destroy_question(osds)) == Some(true);
+    match osds.iter().find(|osd| reading.started_osd(&osd.id).is_some()) {
+        Some(osd) if !is_safe => refuse(format!(
+            "{} may have the last copy of some data; bring back the daemons that `ctl ceph status` shows as down, add new disks, or give that data up with `{} --lost --abandon-data`",
+            with_host(osd),
+            remove_command(osd)
+        )),
+        _ => Ok(()),
+    }
+}
+
+/// The OSDs that the removal of `host` would treat as lost.
+pub(crate) fn osds_lost_with<'a>(record: &'a CephCluster, host: &str) -> Vec<&'a CephDaemon> {
+    record
+        .osds()
+        .filter(|osd| osd.host == host && osd.phase() != CephPhase::Purging)
+        .collect()
+}
+
+pub(crate) fn check_host(record: &CephCluster, reading: &Reading, host: &str) -> Result<(), ApiError> {
+    let osds = osds_lost_with(record, host);
+    if let Some(osd) = osds.iter().find(|osd| reading.is_up(osd) == Some(true)) {
+        return refuse(format!(
+            "Ceph still uses {}; remove it first with `{}`",
+            with_host(osd),
+            remove_command(osd)
+        ));
+    }
+    check_lost(reading, &osds)?;
+    let leaving = record
+        .monitors()
+        .filter(|monitor| monitor.host == host || monitor.is_leaving());
+    let leaving: Vec<&str> = leaving.map(|monitor| monitor.id.as_str()).collect();
+    if record.monitors().any(|monitor| monitor.host == host) && !reading.has_quorum_after_removing(&leaving) {
+        return refuse(format!(
+            "without {host}, Ceph's monitors would have no quorum; start those that are down, or run `ctl ceph join --monitor` on another host"
+        ));
+    }
+    Ok(())
+}

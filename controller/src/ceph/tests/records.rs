@@ -1,0 +1,146 @@
+//! The inventory and the status.
+
+use std::time::Duration;
+
+use drover_proto::v1::command::Kind;
+use drover_proto::v1::{CephAction, CephDaemonKind, CephHealth, CephPhase};
+
+use super::world::{World, address, assert_contains, new_osd};
+use crate::ceph::Planner;
+
+#[test]
+fn a_ceph_off_the_hosts_is_observed_only_on_request() {
+    let mut world = World::foreign();
+    for (osd, monitor) in world.map.osds.iter_mut().zip(&mut world.map.monitors) {
+        // The hosts have registered a loopback address.
+        (osd.address, monitor.address) = (address(9), "127.0.0.1".to_owned());
+    }
+    world.run(0);
+    let calls = world.calls;
+    world.run(400);
+    assert!(world.record().daemons.is_empty());
+    for _ in 0..3 {
+        assert!(!world.planner.poll_status(&world.state, world.now, world.now));
+    }
+    world.run(0);
+    assert!(world.planner.poll_status(&world.state, world.now, world.now));
+    assert_eq!((world.calls, world.status().daemons.len()), (calls + 1, 6));
+    world.start_drain("host1");
+    world.run(0);
+    assert_eq!(world.events("host.empty").len(), 1);
+}
+
+#[test]
+fn a_foreign_daemon_follows_its_address_but_a_silent_host_keeps_its_daemons() {
+    let mut world = World::foreign();
+    world.run(0);
+    world.planner = Planner::default();
+    world.silent.push("host1");
+    world.osd(2).address = address(3);
+    world.osd(3).address = address(9);
+    world.run(0);
+    let hosts = ["osd.1", "osd.2", "osd.3"].map(|name| world.daemon(name).map(|osd| osd.host.as_str()));
+    assert_eq!(hosts, [Some("host1"), Some("host3"), None]);
+}
+
+#[test]
+fn an_observation_from_before_a_join_drops_no_record() {
+    let mut world = World::managed();
+    world.planner = Planner::default();
+    let call = world.planner.begin_calls(&world.state, world.now).remove(0);
+    assert_eq!(call.request.action(), CephAction::Observe);
+    let osds = [(4, CephPhase::Ready), (5, CephPhase::Joining)].map(|(number, phase): (u32, CephPhase)| {
+        message!(CephDaemon, kind: CephDaemonKind::Osd, id: new_osd(number, 1).uuid, osd: number, phase: phase)
+    });
+    let join = message!(JoinCephRequest, host: "host1", fsid: &world.map.fsid, daemons: osds);
+    world.apply(Kind::JoinCeph(join));
+    world.execute(&call);
+    assert!(world.planner.commands(&world.state, world.now).is_empty());
+    world.run(0);
+    assert!(world.daemon("osd.4").is_none());
+    assert_eq!(world.problems(), ["join_unfinished"]);
+}
+
+#[test]
+fn a_dead_disk_is_reported_once_with_its_serial_number() {
+    let mut world = World::managed();
+    assert_eq!(world.status().health(), CephHealth::Ok);
+    world.osd(3).up = false;
+    world.map.checks.push(message!(CephProblem, code: "OSD_DOWN"));
+    world.run(30);
+    assert!(world.events("ceph.disk_down").is_empty());
+    assert_eq!(world.problems(), ["disk_down", "copies_missing"]);
+    assert_contains(
+        &world.status().problems[1].message,
+        "two copies remain and cannot be rebuilt",
+    );
+    world.run(15);
+    world.planner = Planner::default();
+    world.run(60);
+    assert_eq!(
+        world.events("ceph.disk_down"),
+        ["osd.3 on host3 (sdb, serial number S3) is down"]
+    );
+    world.osd(3).up = true;
+    world.run(15);
+    assert_eq!(world.events("ceph.disk_up").len(), 1);
+}
+
+#[test]
+fn a_malformed_answer_or_another_ceph_counts_as_silence() {
+    for is_malformed in [true, false] {
+        let mut world = World::managed();
+        match is_malformed {
+            true => world.osd(1).uuid.push('\n'),
+            false => world.map.fsid = world.map.fsid.replace('a', "b"),
+        }
+        world.run(15);
+        let status = world.status();
+        assert_eq!((status.health(), status.usage), (CephHealth::Unspecified, None));
+        assert_eq!(
+            status.daemons.iter().filter(|daemon| daemon.up.is_none()).count(),
+            6
+        );
+        assert_eq!(world.problems(), ["no_answer"]);
+    }
+}
+
+#[test]
+fn other_health_checks_are_bounded_and_sorted_by_severity() {
+    let mut world = World::managed();
+    for code in ["MGR_MODULE_ERROR", "PG_DAMAGED"] {
+        let check =
+            message!(CephProblem, code: code, severity: CephHealth::Error, message: "\u{1b}ä".repeat(1_000));
+        world.map.checks.push(check);
+    }
+    world.run(15);
+    assert_eq!(world.problems(), ["PG_DAMAGED", "MGR_MODULE_ERROR"]);
+    assert_eq!(world.status().problems[0].message, " ä".repeat(341) + " ");
+}
+
+#[test]
+fn space_warnings_begin_at_their_thresholds() {
+    let mut world = World::managed();
+    world.map.osds.push(new_osd(4, 1));
+    for (used_bytes, problems) in [
+        (749, ""),
+        (750, "near_full"),
+        (751, "near_full no_room_to_rebuild"),
+    ] {
+        world.osd(1).used_bytes = used_bytes;
+        world.run(15);
+        assert_eq!(world.problems().join(" "), problems);
+    }
+}
+
+#[test]
+fn an_old_answer_is_not_shown_as_healthy() {
+    let mut world = World::managed();
+    world.run(10);
+    for (seconds, health) in [(10, CephHealth::Ok), (9, CephHealth::Unspecified)] {
+        let status = world
+            .planner
+            .status(&world.state, world.now, 0, Duration::from_secs(seconds));
+        assert_eq!(status.clusters[0].health(), health);
+    }
+}

@@ -1,0 +1,156 @@
+//! The removal of disks and hosts.
+
+use drover_proto::v1::command::Kind;
+use drover_proto::v1::{CephAction, CephCluster, CephDaemon, CephPhase, RemoveCephDiskRequest};
+use drover_proto::{ApiError, Code};
+
+use super::world::{World, assert_contains, new_osd};
+use crate::ceph::removal_checks::{check_disk, check_host};
+use crate::ceph::{Planner, Reading, destroy_question};
+
+/// A request about osd.3, with options such as "lost abandon".
+fn request(options: &str) -> RemoveCephDiskRequest {
+    message!(RemoveCephDiskRequest, host: "host3", disk: "3", lost: options.contains("lost"),
+        abandon_data: options.contains("abandon"), cancel: options.contains("cancel"))
+}
+
+impl World {
+    /// The message of `check` for a new observation; empty if it passes.
+    fn refusal(
+        &mut self,
+        check: impl Fn(&CephCluster, &Reading, &CephDaemon) -> Result<(), ApiError>,
+    ) -> String {
+        self.run(15);
+        let (record, osd) = (self.record().clone(), self.daemon("osd.3").unwrap().clone());
+        let reading = self
+            .planner
+            .poll_reading(&self.state, &record, destroy_question(&[&osd]), self.now);
+        let fault = check(&record, reading.unwrap().unwrap(), &osd).err();
+        fault.map(|fault| fault.message).unwrap_or_default()
+    }
+
+    fn disk_refusal(&mut self, options: &str) -> String {
+        self.refusal(|record, reading, osd| check_disk(record, reading, osd, &request(options)))
+    }
+
+    fn host_refusal(&mut self) -> String {
+        self.refusal(|record, reading, _| check_host(record, reading, "host3"))
+    }
+
+    fn phase_after(&mut self, seconds: u64) -> Option<CephPhase> {
+        self.run(seconds);
+        self.daemon("osd.3").map(CephDaemon::phase)
+    }
+}
+
+#[test]
+fn a_working_disk_needs_a_replacement_with_room() {
+    let mut world = World::managed();
+    assert_contains(&world.disk_refusal(""), "add the new disk first");
+    assert_contains(&world.disk_refusal("lost"), "is up");
+    world.map.osds.push(new_osd(4, 3));
+    world.osd(4).size_bytes = 125;
+    assert_contains(&world.disk_refusal(""), "would be 80 % full");
+    world.osd(4).size_bytes = 126;
+    assert_eq!(world.disk_refusal(""), "");
+}
+
+#[test]
+fn the_last_copy_is_removed_only_if_it_is_abandoned() {
+    let mut world = World::managed();
+    world.osd(3).up = false;
+    assert_eq!(world.disk_refusal("lost"), "");
+    world.usage().unfound_objects = 1;
+    assert_contains(&world.disk_refusal("lost"), "last copy");
+    assert_contains(&world.host_refusal(), "last copy");
+    assert_eq!(world.disk_refusal("lost abandon"), "");
+    world.apply(Kind::RemoveCephDisk(request("lost")));
+    assert_eq!(world.phase_after(100), Some(CephPhase::Leaving));
+    world.apply(Kind::RemoveCephDisk(request("lost abandon")));
+    assert_eq!(world.phase_after(0), None);
+}
+
+#[test]
+fn a_disk_is_purged_when_it_is_safe_to_destroy_and_the_purge_is_retried() {
+    let mut world = World::managed();
+    world.apply(Kind::RemoveCephDisk(request("")));
+    assert_eq!(world.phase_after(60), Some(CephPhase::Leaving));
+    assert!(!world.osd(3).is_in);
+    world.is_safe_to_destroy = true;
+    world.failing = Some((CephAction::Purge, Code::CephUnavailable));
+    assert_eq!(world.phase_after(16), Some(CephPhase::Leaving));
+    assert_eq!(world.phase_after(2), Some(CephPhase::Purging));
+    assert_contains(&world.status().problems[0].message, "refused");
+    world.failing = None;
+    assert_eq!(world.phase_after(2), None);
+    assert_eq!(
+        (world.map.osds.len(), world.events("ceph.disk_removed").len()),
+        (2, 1)
+    );
+}
+
+#[test]
+fn a_cancelled_removal_sends_no_planned_change_and_undoes_a_late_one() {
+    let mut world = World::managed();
+    world.apply(Kind::RemoveCephDisk(request("")));
+    let observation = world.planner.begin_calls(&world.state, world.now).remove(0);
+    world.execute(&observation);
+    let change = world.planner.begin_calls(&world.state, world.now).remove(0);
+    assert_eq!(change.request.action(), CephAction::MarkOut);
+    world.apply(Kind::RemoveCephDisk(request("cancel")));
+    assert!(!world.planner.still_wants(&world.state, &change, world.now));
+    world.failing = Some((CephAction::MarkOut, Code::Cancelled));
+    world.execute(&change);
+    assert_eq!(world.phase_after(50), Some(CephPhase::Returning));
+    world.osd(3).is_in = false;
+    assert_eq!(world.phase_after(12), Some(CephPhase::Ready));
+    assert!(world.osd(3).is_in);
+}
+
+#[test]
+fn a_host_stays_while_its_disk_or_monitor_is_needed() {
+    let mut world = World::managed();
+    assert_contains(&world.host_refusal(), "`ctl ceph remove-disk host3:osd.3`");
+    world.osd(3).up = false;
+    assert_eq!(world.host_refusal(), "");
+    world.map.monitors[0].in_quorum = false;
+    assert_contains(&world.host_refusal(), "no quorum");
+}
+
+#[test]
+fn a_dead_hosts_daemons_are_removed_after_a_quiet_period() {
+    let mut world = World::managed();
+    world.osd(3).up = false;
+    world.map.monitors[2].in_quorum = false;
+    world.apply(Kind::RemoveHost(message!(RemoveHostRequest, name: "host3")));
+    assert_eq!(world.phase_after(34), Some(CephPhase::Leaving));
+    assert_eq!(world.phase_after(2), None);
+    assert_eq!((world.map.monitors.len(), world.record().daemons.len()), (2, 4));
+    assert_eq!(world.problems(), ["copies_missing", "few_monitors"]);
+}
+
+#[test]
+fn a_disk_that_is_safe_to_destroy_stays_while_data_is_unavailable() {
+    let mut world = World::managed();
+    world.is_safe_to_destroy = true;
+    world.usage().inactive_groups = 1;
+    world.apply(Kind::RemoveCephDisk(request("")));
+    assert_eq!(world.phase_after(60), Some(CephPhase::Leaving));
+    world.usage().inactive_groups = 0;
+    assert_eq!(world.phase_after(18), None);
+}
+
+#[test]
+fn a_delayed_purge_spares_a_disk_that_is_needed_again() {
+    let mut world = World::managed();
+    world.osd(3).up = false;
+    world.failing = Some((CephAction::Purge, Code::CephUnavailable));
+    world.apply(Kind::RemoveCephDisk(request("lost")));
+    assert_eq!(world.phase_after(36), Some(CephPhase::Purging));
+    (world.planner, world.failing) = (Planner::default(), None);
+    world.usage().inactive_groups = 1;
+    assert_eq!(world.phase_after(58), Some(CephPhase::Purging));
+    assert_eq!(world.phase_after(2), Some(CephPhase::Leaving));
+    world.apply(Kind::RemoveCephDisk(request("lost abandon")));
+    assert_eq!(world.phase_after(0), None);
+}

@@ -1,0 +1,65 @@
+//! The hosts that offer a Ceph pool but get no answer from it. No VM with a volume in that pool starts there.
+//!
+//! A VM with `Vm.ordered_start` waits until no host is stalled. Hosts notice Ceph's return one after the other, and the first
+//! would otherwise get all VMs. That wait is short, because a host that stalls alone withdraws the pool.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use drover_proto::v1::{PoolStatus, Vm};
+use drover_proto::{ApiError, Code};
+
+use crate::hosts::host_name;
+use crate::hosts::outages::is_in_pool;
+use crate::levels::POOL_STALLS;
+use crate::state::{State, spec_of};
+
+/// The stalled hosts of each Ceph pool, from their last heartbeats.
+#[derive(Debug, Default)]
+pub struct Stalls(BTreeMap<String, BTreeSet<String>>);
+
+impl Stalls {
+    /// `pools` returns the pools in a host's last heartbeat, or `None` if the host is silent.
+    pub fn new(state: &State, pools: impl Fn(&str) -> Option<Vec<PoolStatus>>) -> Self {
+        let mut stalls = Self::default();
+        if state.ceph_pools.is_empty() {
+            return stalls;
+        }
+        for host in state.hosts().map(host_name) {
+            for pool in pools(host).into_iter().flatten().filter(|pool| pool.stalled) {
+                stalls.0.entry(pool.name).or_default().insert(host.to_owned());
+            }
+        }
+        stalls
+    }
+
+    /// Why the VM's start waits on `host`, or with `None` on some host.
+    pub fn reason(&self, state: &State, vm: &Vm, host: Option<&str>) -> Option<ApiError> {
+        let (name, pool) = (&spec_of(vm).name, self.pool(state, vm, host)?);
+        let message = format!("{name} waits for Ceph to answer for pool {pool}, and then starts by itself");
+        // Older controllers would store an unknown code as `internal`, and then disagree about whether the reason changes.
+        let code = match state.feature_level() >= POOL_STALLS {
+            true => Code::PoolStalled,
+            false => Code::PoolNotFound,
+        };
+        Some(ApiError::new(code, message))
+    }
+
+    /// Whether the VM may be placed on the host.
+    pub(super) fn allows(&self, state: &State, vm: &Vm, host: &str) -> bool {
+        self.pool(state, vm, (!vm.ordered_start).then_some(host))
+            .is_none()
+    }
+
+    fn pool(&self, state: &State, vm: &Vm, host: Option<&str>) -> Option<&str> {
+        let stalled = self
+            .0
+            .iter()
+            .filter(|(_, hosts)| host.is_none_or(|host| hosts.contains(host)));
+        stalled.map(|(pool, _)| pool.as_str()).find(|pool| {
+            spec_of(vm)
+                .disks
+                .iter()
+                .any(|disk| is_in_pool(state, &disk.volume, pool))
+        })
+    }
+}

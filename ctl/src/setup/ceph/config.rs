@@ -1,0 +1,163 @@
+//! Root's files for Ceph: the configuration, the keyrings, and the additions to systemd and udev.
+//!
+//! They are not part of a package, so another Ceph is not affected, and this one outlives Drover's removal.
+
+use std::fs::{self, File};
+use std::io::ErrorKind;
+use std::net::{IpAddr, SocketAddr};
+use std::path::Path;
+
+use drover_proto::ceph::conf_text;
+use drover_proto::v1::CephIdentity;
+
+use super::identity::{admin_keyring, full_keyring, setting};
+use super::state::{Memory, Setup};
+use super::tools::{self, conflict};
+use crate::failure::Result;
+use crate::setup::daemons::systemctl;
+use crate::setup::files::{failed, make_dir, put};
+
+pub const CONF: &str = "/etc/ceph/ceph.conf";
+pub const ADMIN_KEYRING: &str = "/etc/ceph/ceph.client.admin.keyring";
+pub const FULL_KEYRING: &str = "/etc/ceph/drover.keyring";
+pub const MONITOR_PORT: u16 = 3300;
+/// How to get rid of an earlier Ceph.
+pub const START_ANEW: &str = "if that Ceph is no longer needed, stop and disable its units, and move away /etc/ceph and the contents of /var/lib/ceph/mon, mgr and osd";
+
+const FIRST_LINE: &str = "# Written by `ctl ceph join`.\n";
+const LAST_LINE: &str = "# Add your own sections below this line. `ctl ceph join` keeps them.\n";
+const TIMERS: &str = include_str!("../../../../deploy/ceph/timers.conf");
+const DAEMONS: &str = include_str!("../../../../deploy/ceph/daemons.conf");
+const UNIT: &str = include_str!("../../../../deploy/ceph/unit.conf");
+const ACTIVATE: &str = include_str!("../../../../deploy/ceph/activate.sh");
+const UDEV_RULES: &str = include_str!("../../../../deploy/ceph/disks.rules");
+/// Clients stall for less time if the monitor stops last.
+const AFTER_MONITOR: &str = "\n[Unit]\nAfter=ceph-mon.target\n";
+/// Where distributions have the OSDs' plug-ins. Debian 13's default is a relative path.
+const CLASS_DIRS: [&str; 3] = [
+    "/usr/lib/x86_64-linux-gnu/rados-classes",
+    "/usr/lib64/rados-classes",
+    "/usr/lib/rados-classes",
+];
+
+/// The configuration of an earlier run; empty if there is none. Refuses any other.
+pub fn read() -> Result<String> {
+    match fs::read_to_string(CONF) {
+        Err(error) if error.kind() == ErrorKind::NotFound => Ok(String::new()),
+        Ok(text) if !text.starts_with(FIRST_LINE) => Err(conflict(format!(
+            "{CONF} belongs to a Ceph that Drover has not set up; use that Ceph with `ctl pool add`, or move the file away if nothing needs it there"
+        ))),
+        text => text.map_err(failed(CONF)),
+    }
+}
+
+/// Writes all files.
+pub fn write(setup: &Setup) -> Result<()> {
+    write_conf(setup, None)?;
+    install(ADMIN_KEYRING, 0o600, &admin_keyring(&setup.identity))?;
+    install(FULL_KEYRING, 0o600, &full_keyring(&setup.identity))?;
+    install("/etc/ceph/drover-activate", 0o755, ACTIVATE)?;
+    install("/etc/udev/rules.d/95-drover-ceph.rules", 0o644, UDEV_RULES)?;
+    // A host without udev does not need the rule.
+    let _ = tools::run(&["udevadm", "control", "--reload", "--timeout", "2"]);
+    for (kind, order) in [("mon", ""), ("mgr", AFTER_MONITOR), ("osd", AFTER_MONITOR)] {
+        let path = format!("/etc/systemd/system/ceph-{kind}@.service.d/drover.conf");
+        install(&path, 0o644, &format!("{UNIT}{order}"))?;
+    }
+    systemctl(&["daemon-reload"])
+}
+
+/// Writes the configuration with the recorded monitors and the `live` ones. Until those are known, the file keeps its own,
+/// because the record may come from an old backup.
+pub fn write_conf(setup: &Setup, live: Option<Vec<IpAddr>>) -> Result<()> {
+    let old = read()?;
+    let mut monitors = live.unwrap_or_else(|| monitors_in(&old));
+    monitors.extend(
+        setup
+            .cluster
+            .monitors()
+            .filter_map(|monitor| monitor.address.parse::<IpAddr>().ok()),
+    );
+    monitors.sort_unstable();
+    monitors.dedup();
+    let own = host_settings(&setup.host, setup.address, setup.memory);
+    install(CONF, 0o644, &text(&setup.identity, &monitors, &own, &old))
+}
+
+/// Replaces a file durably, and creates its folder.
+pub fn install(path: &str, mode: u32, content: &str) -> Result<()> {
+    let (folder, _) = path.rsplit_once('/').unwrap_or_default();
+    if !Path::new(folder).exists() {
+        make_dir(folder, 0o755)?;
+        sync_folder(&format!("{folder}/.."))?;
+    }
+    put(path, mode, content)?;
+    sync_folder(folder)
+}
+
+pub fn sync_folder(folder: &str) -> Result<()> {
+    File::open(folder)
+        .and_then(|folder| folder.sync_all())
+        .map_err(failed(folder))
+}
+
+fn monitors_in(conf: &str) -> Vec<IpAddr> {
+    let ip = |addrs: &str| {
+        let addr: SocketAddr = addrs.strip_prefix("[v2:")?.strip_suffix(']')?.parse().ok()?;
+        Some(addr.ip())
+    };
+    setting(conf, "mon_host")
+        .unwrap_or_default()
+        .split(',')
+        .filter_map(ip)
+        .collect()
+}
+
+fn text(identity: &CephIdentity, monitors: &[IpAddr], own: &str, old: &str) -> String {
+    let mut global = conf_text(&identity.fsid, monitors);
+    if !identity.network.is_empty() {
+        global += &format!("public_network = {}\n", identity.network);
+    }
+    let (_, kept) = old.split_once(LAST_LINE).unwrap_or_default();
+    format!("{FIRST_LINE}{global}{TIMERS}{DAEMONS}{own}\n{LAST_LINE}{kept}")
+}
+
+/// The end of the section `global`, and the daemons' sections.
+fn host_settings(host: &str, address: IpAddr, memory: Memory) -> String {
+    let (ip, family) = match address {
+        IpAddr::V4(ip) => (ip.to_string(), ""),
+        IpAddr::V6(ip) => (format!("[{ip}]"), "ms_bind_ipv4 = false\nms_bind_ipv6 = true\n"),
+    };
+    let mut text = format!(
+        "{family}\n\
+         [mon]\npublic_addr = v2:{ip}:{MONITOR_PORT}\n\n\
+         [mgr]\npublic_addr = {ip}\n\n\
+         [osd]\npublic_addr = {ip}\ncrush_location = root=default host={host}\nosd_memory_target = {}\n",
+        memory.osd_target_mib() << 20
+    );
+    if let Some(dir) = CLASS_DIRS.iter().find(|dir| Path::new(dir).exists()) {
+        text += &format!("osd_class_dir = {dir}\n");
+    }
+    text
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_configuration_is_read_back_and_keeps_the_administrators_lines() {
+        let identity = CephIdentity {
+            network: "fd00::/64".to_owned(),
+            ..Default::default()
+        };
+        let monitors = ["10.0.0.1", "fd00::2"].map(|ip| ip.parse::<IpAddr>().unwrap());
+        let own = host_settings("node2", monitors[1], Memory { total_mib: 8192 });
+        let edited = text(&identity, &monitors, &own, "") + "[osd]\ndebug_osd = 5\n";
+        assert_eq!(text(&identity, &monitors, &own, &edited), edited);
+        assert_eq!(monitors_in(&edited), monitors);
+        assert_eq!(setting(&edited, "public_network"), Some("fd00::/64"));
+        assert_eq!(setting(&edited, "public_addr"), Some("v2:[fd00::2]:3300"));
+        assert_eq!(setting(&edited, "osd_memory_target"), Some("1073741824"));
+    }
+}
