@@ -19,6 +19,8 @@ pub enum Tier {
     Ci,
     /// In CI as far as its time allows.
     Rotating,
+    /// In `--due` and `--all`. A new suite becomes [`Tier::Rotating`] once it has passed, and fits into the rotation.
+    Trial,
     /// A long random search, which only `--all` includes.
     Search,
 }
@@ -348,37 +350,37 @@ pub const SUITES: &[Suite] = &[
     },
     Suite {
         name: "ceph-quick-start",
-        tier: Tier::Rotating,
+        tier: Tier::Trial,
         minutes: 6,
         content: Content::Tests(&[cluster!("hosted_ceph::quick_start::", Guest).timeout_minutes(16)]),
     },
     Suite {
         name: "ceph-gate",
-        tier: Tier::Rotating,
+        tier: Tier::Trial,
         minutes: 5,
         content: Content::Tests(&[cluster!("hosted_ceph::gate::", Guest).timeout_minutes(16)]),
     },
     Suite {
         name: "ceph-foreign",
-        tier: Tier::Rotating,
+        tier: Tier::Trial,
         minutes: 4,
         content: Content::Tests(&[cluster!("hosted_ceph::foreign::", Guest).timeout_minutes(16)]),
     },
     Suite {
         name: "ceph-disks",
-        tier: Tier::Rotating,
+        tier: Tier::Trial,
         minutes: 6,
         content: Content::Tests(&[cluster!("hosted_ceph::disks::", Guest).timeout_minutes(16)]),
     },
     Suite {
         name: "ceph-outages",
-        tier: Tier::Rotating,
+        tier: Tier::Trial,
         minutes: 6,
         content: Content::Tests(&[cluster!("hosted_ceph::outages::", Guest).timeout_minutes(16)]),
     },
     Suite {
         name: "ceph-hosts",
-        tier: Tier::Rotating,
+        tier: Tier::Trial,
         minutes: 6,
         content: Content::Tests(&[cluster!("hosted_ceph::hosts::", Guest).timeout_minutes(16)]),
     },

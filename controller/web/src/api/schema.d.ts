@@ -199,6 +199,26 @@ export interface paths {
         patch?: never;
         trace?: never;
     };
+    "/api/v1/ceph": {
+        parameters: {
+            query?: never;
+            header?: never;
+            path?: never;
+            cookie?: never;
+        };
+        /**
+         * Show the health, space and daemons of each Ceph that the cluster uses
+         * @description The request takes a few seconds if a Ceph does not answer.
+         */
+        get: operations["get_ceph"];
+        put?: never;
+        post?: never;
+        delete?: never;
+        options?: never;
+        head?: never;
+        patch?: never;
+        trace?: never;
+    };
     "/api/v1/cluster": {
         parameters: {
             query?: never;
@@ -685,6 +705,53 @@ export interface paths {
         head?: never;
         /** Change the bridges that a host offers */
         patch: operations["change_host_bridges"];
+        trace?: never;
+    };
+    "/api/v1/hosts/{host}/ceph-disks/{disk}": {
+        parameters: {
+            query?: never;
+            header?: never;
+            path: {
+                /** @description Name of the host */
+                host: string;
+                /** @description UUID of the OSD, or its number as `3` or `osd.3` */
+                disk: string;
+            };
+            cookie?: never;
+        };
+        get?: never;
+        put?: never;
+        post?: never;
+        /**
+         * Start the removal of a disk from the Ceph that Drover has set up
+         * @description The removal has finished when `GET /ceph` no longer lists the disk. The disk is not erased.
+         */
+        delete: operations["remove_ceph_disk"];
+        options?: never;
+        head?: never;
+        patch?: never;
+        trace?: never;
+    };
+    "/api/v1/hosts/{host}/ceph-disks/{disk}/cancel-removal": {
+        parameters: {
+            query?: never;
+            header?: never;
+            path: {
+                /** @description Name of the host */
+                host: string;
+                /** @description UUID of the OSD, or its number as `3` or `osd.3` */
+                disk: string;
+            };
+            cookie?: never;
+        };
+        get?: never;
+        put?: never;
+        /** Cancel the removal of a disk from Ceph */
+        post: operations["cancel_ceph_disk_removal"];
+        delete?: never;
+        options?: never;
+        head?: never;
+        patch?: never;
         trace?: never;
     };
     "/api/v1/hosts/{host}/checks": {
@@ -3219,6 +3286,118 @@ export interface components {
              */
             bytes_total: number;
         };
+        /** @description A Ceph cluster. */
+        CephClusterView: {
+            /** @description OSDs, sorted by host and number. Unless Ceph is managed, only those on the cluster's hosts. */
+            disks: components["schemas"]["CephDaemonView"][];
+            /** @description ID of the Ceph cluster; null if it has never answered. */
+            fsid: string | null;
+            /** @description Highest severity of the problems. */
+            health: components["schemas"]["CephHealth"];
+            /** @description Whether `ctl ceph join` has set it up. Drover removes disks only from that Ceph. */
+            managed: boolean;
+            /** @description Monitors, sorted by host. Unless Ceph is managed, only those on the cluster's hosts. */
+            monitors: components["schemas"]["CephDaemonView"][];
+            /** @description Network of the managed daemons, in CIDR notation; null if none was chosen. */
+            network: string | null;
+            /**
+             * Format: int64
+             * @description Time of Ceph's last answer to the current leader, in Unix milliseconds; null if there was none.
+             */
+            observed_ms: number | null;
+            /** @description Names of Drover's pools on this Ceph. */
+            pools: string[];
+            /** @description Problems, the most severe first. */
+            problems: components["schemas"]["CephProblemView"][];
+            /**
+             * Format: int64
+             * @description Size of all disks together, in bytes; null if unknown.
+             */
+            size_bytes: number | null;
+            /**
+             * Format: int64
+             * @description Space that all copies of the data use, in bytes; null if unknown.
+             */
+            used_bytes: number | null;
+        };
+        /** @description A monitor, or an OSD with its disk. The fields about disks are null for a monitor. */
+        CephDaemonView: {
+            /** @description IP address of the daemon; null if unknown. */
+            address: string | null;
+            /** @description Path of the disk or file. Paths can change with a reboot; null if unknown. */
+            device: string | null;
+            /** @description Name of the host, which may have been removed; null if no host has the daemon's address. */
+            host: string | null;
+            /** @description Name of the monitor, or UUID of the OSD. */
+            id: string;
+            /** @description Whether Ceph places data on the disk; null if unknown. */
+            in: boolean | null;
+            /** @description Name such as `mon.node1` or `osd.3`, or the UUID of an OSD without a number. */
+            name: string;
+            /** @description Whether the OSD has the flag `noout`, so that Ceph does not rebuild its data while it is down; null if unknown. */
+            noout: boolean | null;
+            /**
+             * Format: int32
+             * @description Number of the OSD, which Ceph reuses after a removal; null if none is assigned.
+             */
+            osd: number | null;
+            /** @description Progress of the daemon's set-up or removal. */
+            phase: components["schemas"]["CephPhase"];
+            /**
+             * Format: int32
+             * @description Number of placement groups on the disk; null if unknown.
+             */
+            placement_groups: number | null;
+            problem: components["schemas"]["CephProblemView"] | null;
+            /** @description Serial number of the disk; null if unknown. */
+            serial: string | null;
+            /**
+             * Format: int64
+             * @description Size of the disk, in bytes; null if unknown.
+             */
+            size_bytes: number | null;
+            /** @description Whether the OSD is up, or the monitor is in the quorum; null if unknown. */
+            up: boolean | null;
+            /**
+             * Format: int64
+             * @description Used space of the disk, in bytes; null if unknown.
+             */
+            used_bytes: number | null;
+            /** @description Version of the OSD, such as `16.2.15`; null if unknown. */
+            version: string | null;
+        };
+        /**
+         * @description Health of a Ceph cluster, or severity of a problem.
+         *
+         *     - `ok`: There is no problem.
+         *     - `warning`: Ceph needs attention.
+         *     - `error`: Data is unavailable or at risk.
+         *     - `unknown`: Ceph does not answer.
+         * @enum {string}
+         */
+        CephHealth: "ok" | "warning" | "error" | "unknown";
+        /** @description The permission for one host to stop its Ceph daemons. Drains of other storage hosts wait for it. */
+        CephPermitView: {
+            /** @description Name of the host that holds the permit. */
+            host: string;
+            /**
+             * Format: int64
+             * @description Time at which the host took the permit, in Unix milliseconds.
+             */
+            since_ms: number;
+        };
+        /**
+         * @description Phase of a Ceph daemon.
+         *
+         *     - `joining`: `ctl ceph join` has not finished setting the daemon up.
+         *     - `ready`: The daemon is set up.
+         *     - `leaving`: The removal waits until Ceph no longer needs the daemon.
+         *     - `purging`: The removal can no longer be cancelled.
+         *     - `returning`: The removal was cancelled, and Ceph takes the disk back.
+         *     - `unspecified`: A value that this version does not know.
+         * @enum {string}
+         */
+        CephPhase: "joining" | "ready" | "leaving" | "purging" | "returning" | "unspecified";
         /** @description The settings of a pool on Ceph. */
         CephPoolView: {
             /** @description Path of Ceph's configuration file on the hosts. */
@@ -3235,6 +3414,23 @@ export interface components {
             rbd_pool: string;
             /** @description Name of the Ceph user, without `client.`. */
             user: string;
+        };
+        /** @description A problem of Ceph or of one of its daemons. */
+        CephProblemView: {
+            /** @description Stable name of the condition, such as `disk_down`. Ceph's own health checks are in upper case. */
+            code: string;
+            /** @description Human-readable cause. Its wording may change. */
+            message: string;
+            /** @description Instructions to fix the problem; null if none are known. */
+            remedy: string | null;
+            /** @description Severity of the problem. */
+            severity: components["schemas"]["CephHealth"];
+        };
+        /** @description The status of each Ceph that the cluster uses. */
+        CephView: {
+            /** @description Ceph clusters, the managed one first; empty if the cluster uses no Ceph. */
+            clusters: components["schemas"]["CephClusterView"][];
+            permit: components["schemas"]["CephPermitView"] | null;
         };
         /**
          * @description Result of a host check.
@@ -3567,6 +3763,11 @@ export interface components {
              *     disks and the host's bandwidth limit need.
              */
             deadline_ms?: number | null;
+            /**
+             * @description End the drain even if Ceph needs the host. A reboot may then stop all writes to Ceph. Default: `false`, or
+             *     unchanged for a drain in progress.
+             */
+            ignore_ceph?: boolean | null;
             on_stuck?: components["schemas"]["OnStuck"] | null;
             /** @description Reason for the drain, shown as the reason of the host's cordon. */
             reason?: string | null;
@@ -3580,7 +3781,7 @@ export interface components {
          * @description Phase of a drain.
          *
          *     - `moving`: VMs are being migrated away from the host.
-         *     - `empty`: The host has no VMs and is safe to reboot.
+         *     - `empty`: The host has no VMs. It is safe to reboot, unless it runs Ceph and the drain has `ignore_ceph`.
          *     - `failed`: The drain failed; migrated VMs stay on their new hosts.
          *     - `aborted`: A user aborted the drain; migrated VMs stay on their new hosts.
          *     - `returning`: The host accepts VMs again, and its VMs are being migrated back.
@@ -3590,6 +3791,7 @@ export interface components {
         DrainPhase: "moving" | "empty" | "failed" | "aborted" | "returning" | "unspecified";
         /** @description The migrations that a drain would perform now. */
         DrainPlanView: {
+            ceph_obstacle: components["schemas"]["ReasonView"] | null;
             /**
              * @description Volumes and snapshots in pools that only this host has, except for the disks that move with a VM. They stay on
              *     the host unless the drain has `with_data`.
@@ -3610,12 +3812,15 @@ export interface components {
         };
         /** @description The progress of a drain, or of the return of the VMs after it. */
         DrainView: {
+            ceph_obstacle: components["schemas"]["ReasonView"] | null;
             data_obstacle: components["schemas"]["ReasonView"] | null;
             /**
              * Format: int64
              * @description Time at which the drain fails unless it has finished, in Unix milliseconds.
              */
             deadline_ms: number;
+            /** @description Whether the drain ends without asking Ceph. */
+            ignore_ceph: boolean;
             /** @description Action for a VM that cannot be migrated. */
             on_stuck: components["schemas"]["OnStuck"];
             /** @description Current phase of the drain. */
@@ -4079,6 +4284,26 @@ export interface components {
                 [key: string]: string | null;
             };
         };
+        /** @description A summary of the Ceph daemons on a host. */
+        HostCephView: {
+            /** @description Whether the host holds the maintenance permit. */
+            has_permit: boolean;
+            /**
+             * Format: int64
+             * @description Memory that is reserved for the daemons and not offered to guests, in MiB.
+             */
+            memory_mib: number;
+            /**
+             * Format: int32
+             * @description Number of monitors on the host.
+             */
+            monitors: number;
+            /**
+             * Format: int32
+             * @description Number of OSDs on the host.
+             */
+            osds: number;
+        };
         /** @description Changes to a host. */
         HostChange: {
             /** @description Labels to set or remove. Other labels stay unchanged. */
@@ -4202,6 +4427,7 @@ export interface components {
             boot_id: string;
             /** @description Bridges that the host offers in addition to those of its agent's configuration. */
             bridges: components["schemas"]["HostBridgeView"][];
+            ceph: components["schemas"]["HostCephView"] | null;
             /**
              * Format: int64
              * @description Time at which the agent's certificate expires, in Unix seconds; null if unknown.
@@ -4252,7 +4478,7 @@ export interface components {
             lost_link: string | null;
             /**
              * Format: int64
-             * @description Memory that the host offers to guests, in MiB.
+             * @description Memory that the host offers to guests, in MiB. Excludes the memory that is reserved for Ceph.
              */
             memory_mib: number;
             /**
@@ -6014,7 +6240,7 @@ export interface components {
             free_bytes: number;
             /** @description Name of the pool. */
             name: string;
-            /** @description Reason why the host does not offer the pool, with a remedy; null if the host offers it. */
+            /** @description Reason why the host cannot use the pool, with a remedy; null if it can. */
             problem: string | null;
             /**
              * Format: int64
@@ -7713,6 +7939,27 @@ export interface operations {
             default: components["responses"]["Refusal"];
         };
     };
+    get_ceph: {
+        parameters: {
+            query?: never;
+            header?: never;
+            path?: never;
+            cookie?: never;
+        };
+        requestBody?: never;
+        responses: {
+            /** @description Success */
+            200: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": components["schemas"]["CephView"];
+                };
+            };
+            default: components["responses"]["Refusal"];
+        };
+    };
     get_cluster: {
         parameters: {
             query?: {
@@ -8469,6 +8716,8 @@ export interface operations {
                  *     its data.
                  */
                 keep_record?: boolean;
+                /** @description Remove the host even if the Ceph that Drover has set up does not answer, or still needs the host's daemons. */
+                ignore_ceph?: boolean;
             };
             header?: {
                 /** @description Client-chosen ID of this change, at most 120 characters. A retry with the same ID changes nothing and returns the first answer. */
@@ -8650,6 +8899,73 @@ export interface operations {
                 };
                 content: {
                     "application/json": components["schemas"]["HostView"];
+                };
+            };
+            default: components["responses"]["Refusal"];
+        };
+    };
+    remove_ceph_disk: {
+        parameters: {
+            query?: {
+                /** @description The disk is dead. Remove it without waiting for new copies, if other disks have all of its data. */
+                lost?: boolean;
+                /** @description With `lost`: remove the disk even if it may have the last copy of some data. */
+                abandon_data?: boolean;
+            };
+            header?: {
+                /** @description Client-chosen ID of this change, at most 120 characters. A retry with the same ID changes nothing and returns the first answer. */
+                "Idempotency-Key"?: components["parameters"]["IdempotencyKey"];
+                /** @description ETag from an earlier answer, or a list of them. The change is refused with status 412 if the object's configuration has changed since. */
+                "If-Match"?: components["parameters"]["IfMatch"];
+            };
+            path: {
+                /** @description Name of the host */
+                host: string;
+                /** @description UUID of the OSD, or its number as `3` or `osd.3` */
+                disk: string;
+            };
+            cookie?: never;
+        };
+        requestBody?: never;
+        responses: {
+            /** @description Success */
+            200: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": components["schemas"]["CephDaemonView"];
+                };
+            };
+            default: components["responses"]["Refusal"];
+        };
+    };
+    cancel_ceph_disk_removal: {
+        parameters: {
+            query?: never;
+            header?: {
+                /** @description Client-chosen ID of this change, at most 120 characters. A retry with the same ID changes nothing and returns the first answer. */
+                "Idempotency-Key"?: components["parameters"]["IdempotencyKey"];
+                /** @description ETag from an earlier answer, or a list of them. The change is refused with status 412 if the object's configuration has changed since. */
+                "If-Match"?: components["parameters"]["IfMatch"];
+            };
+            path: {
+                /** @description Name of the host */
+                host: string;
+                /** @description UUID of the OSD, or its number as `3` or `osd.3` */
+                disk: string;
+            };
+            cookie?: never;
+        };
+        requestBody?: never;
+        responses: {
+            /** @description Success */
+            200: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": components["schemas"]["CephDaemonView"];
                 };
             };
             default: components["responses"]["Refusal"];
