@@ -387,6 +387,11 @@ fn after_a_power_cut_a_vm_waits_until_ceph_answers_all_hosts() {
     let mut world = with_vm1_on_ceph();
     allow_stall_code(&mut world);
     world.c.reboot_host("host1");
+    // The leader proposes this for a VM that failed with its host.
+    world.c.ok(Kind::VmPending(drover_proto::v1::VmPending {
+        vm: "vm1".into(),
+        reason: None,
+    }));
     assert!(world.c.vm("vm1").ordered_start);
     assert_eq!(next_start(&world, &["host3"]), Err(Code::PoolStalled));
     assert_eq!(next_start(&world, &[]).unwrap(), "host1");
