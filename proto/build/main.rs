@@ -1,6 +1,7 @@
 //! Compiles the .proto files with protox, so no protoc is needed, and generates the code for their options.
 
 mod commands;
+mod imports;
 mod levels;
 mod messages;
 mod methods;
@@ -41,6 +42,7 @@ fn main() -> Result<()> {
         .include_imports(true)
         .open_files(files)?;
     let (pool, out) = (compiler.descriptor_pool(), PathBuf::from(env::var("OUT_DIR")?));
+    imports::check(&pool)?;
     fs::write(out.join("methods.rs"), methods::generate(&pool)?)?;
     fs::write(out.join("commands.rs"), commands::generate(&pool)?)?;
     fs::write(out.join("levels.rs"), levels::generate(&pool)?)?;
