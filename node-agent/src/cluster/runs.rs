@@ -235,14 +235,16 @@ fn run_of(id: &VmmId, desired: &HostDesired) -> VmRun {
     }
 }
 
-/// Whether the pools show that a volume of the run was deleted. The lost controllers deleted volumes only after they
-/// had abandoned the run, and the VM could never start again.
+/// Whether the pools show that the file of one of the run's volumes is gone, because the volume was deleted or moved. The lost
+/// controllers removed a file only after they had given the run up. If the guest resumed, its writes would be lost.
 fn has_lost_volume(run: &VmRun, found: &[PoolVolume]) -> bool {
     // Skip unfinished restores and incoming migrations, whose files may not exist yet.
     let is_settled = |desired: &&VmDesired| {
         desired.restore.is_none() && (run.started_by_migration.is_empty() || desired.role() == VmRole::Run)
     };
-    let Some(desired) = run.desired.as_ref().filter(is_settled) else {
+    // The desired state of an earlier run does not name the files of this one, which may have arrived with a move.
+    let is_current = |desired: &&VmDesired| desired.epoch >= run.epoch;
+    let Some(desired) = run.desired.as_ref().filter(is_settled).filter(is_current) else {
         return false;
     };
     // Skip disks that are being detached, because the guest may have released them already.
@@ -251,20 +253,27 @@ fn has_lost_volume(run: &VmRun, found: &[PoolVolume]) -> bool {
         disks.any(|disk| disk.volume == volume.name && disk.detach_revision == 0)
     };
     let mut volumes = desired.volumes.iter();
-    volumes.any(|volume| volume.initialized && is_attached(volume) && is_deleted(volume, found))
+    volumes.any(|volume| volume.initialized && is_attached(volume) && lacks_file(volume, found))
 }
 
-/// Whether the volume's folder exists without its file, and no other pool has a file that it may have moved to.
-fn is_deleted(volume: &Volume, found: &[PoolVolume]) -> bool {
-    let folders = || found.iter().filter(|folder| folder.name == volume.name);
-    let is_listed = |pool: &str| folders().any(|folder| folder.pool == pool);
-    let may_hold_it = |folder: &PoolVolume| {
-        let mut files = folder.files.iter();
-        files.any(|file| folder.pool != volume.pool || file.content_id == volume.content_id)
-    };
-    is_listed(&volume.pool)
-        && volume.move_target().is_none_or(|target| is_listed(&target.pool))
-        && !folders().any(may_hold_it)
+/// Whether the volume's folder was listed without its file.
+fn lacks_file(volume: &Volume, found: &[PoolVolume]) -> bool {
+    let mut folders = found.iter().filter(|folder| folder.name == volume.name);
+    if drover_failpoints::seeded_bug("moved-volume-resumes")
+        && folders
+            .clone()
+            .any(|folder| folder.pool != volume.pool && !folder.files.is_empty())
+    {
+        return false;
+    }
+    folders
+        .find(|folder| folder.pool == volume.pool)
+        .is_some_and(|folder| {
+            folder
+                .files
+                .iter()
+                .all(|file| file.content_id != volume.content_id)
+        })
 }
 
 #[cfg(test)]
@@ -370,35 +379,71 @@ mod tests {
         assert!(!is_lost(&[7, 8], |_, _| {}));
         assert!(!is_lost(&[], |disk, _| disk.detach_revision = 1));
         assert!(!is_lost(&[], |_, volume| volume.initialized = false));
-        assert!(!is_lost(&[], |_, volume| {
+        let begin_move: fn(&mut VmDisk, &mut Volume) = |_, volume| {
             volume.moving = Some(VolumeMove {
                 pool: "unlisted".into(),
                 ..VolumeMove::default()
             });
-        }));
+        };
+        assert!(is_lost(&[], begin_move), "the move was committed");
+        assert!(!is_lost(&[7], begin_move));
+    }
+
+    /// A run with the volume `data` in the pool `a`, whose stored desired state is of epoch 1.
+    fn run_with_data(epoch: u64) -> VmRun {
+        let disk = VmDisk {
+            volume: "data".into(),
+            ..VmDisk::default()
+        };
+        let desired = VmDesired {
+            epoch: 1,
+            spec: Some(VmSpec {
+                disks: vec![disk],
+                ..VmSpec::default()
+            }),
+            volumes: vec![Volume {
+                name: "data".into(),
+                pool: "a".into(),
+                initialized: true,
+                ..Volume::default()
+            }],
+            ..VmDesired::default()
+        };
+        VmRun {
+            epoch,
+            desired: Some(desired),
+            ..VmRun::default()
+        }
+    }
+
+    fn folder(pool: &str, files: usize) -> PoolVolume {
+        PoolVolume {
+            name: "data".into(),
+            pool: pool.into(),
+            files: vec![PoolFile::default(); files],
+            ..PoolVolume::default()
+        }
     }
 
     #[test]
-    fn is_deleted_requires_a_listed_pool_and_no_files_in_any_pool() {
-        let volume = Volume {
-            name: "vars".into(),
-            pool: "a".into(),
-            ..Volume::default()
-        };
-        let folder = |pool: &str, files| PoolVolume {
-            name: "vars".into(),
-            pool: pool.into(),
-            files: vec![Default::default(); files],
-            ..PoolVolume::default()
-        };
-        assert!(is_deleted(&volume, &[folder("a", 0)]));
+    fn run_is_kept_if_its_file_exists_or_its_pool_was_not_listed() {
         for found in [
             vec![],
-            vec![folder("b", 0)],
+            vec![folder("b", 1)],
             vec![folder("a", 1)],
-            vec![folder("a", 0), folder("b", 1)],
+            vec![folder("a", 1), folder("b", 1)],
         ] {
-            assert!(!is_deleted(&volume, &found), "{found:?}");
+            assert!(!has_lost_volume(&run_with_data(1), &found), "{found:?}");
         }
+    }
+
+    #[test]
+    fn only_the_run_before_a_committed_move_is_lost() {
+        let moved = [folder("a", 0), folder("b", 1)];
+        assert!(
+            has_lost_volume(&run_with_data(1), &moved),
+            "the guest would resume on the deleted file"
+        );
+        assert!(!has_lost_volume(&run_with_data(2), &moved));
     }
 }
