@@ -46,9 +46,16 @@ struct Table {
     /// Lease plus margin, as of the last check.
     timeout: Option<Duration>,
     hosts: BTreeMap<String, Lease>,
+    answers: PoolAnswers,
     /// When the hosts that have registered so far are expected to have opened all their connections.
     joins_end: Option<Instant>,
 }
+
+/// For each pool, the `Lease::heard` times of the hosts that report it as usable, with the number of hosts for each time.
+///
+/// Remove a lease before its `heard` or `pools` change, and add it again afterwards.
+#[derive(Debug, Default)]
+struct PoolAnswers(BTreeMap<String, BTreeMap<Instant, usize>>);
 
 /// An outage in which most hosts stopped sending heartbeats at the same time.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -86,8 +93,8 @@ impl Leases {
         if let Some(lease) = table.lease(host, now) {
             lease.last_silence = timeout.and_then(|timeout| lease.silence(lease.received, timeout, now));
             lease.received = lease.received.max(now);
-            lease.heard = lease.heard.max(Some(now));
         }
+        table.hear(host, now);
     }
 
     /// Records that the leader of `term` registered the host at `now`. Does not renew the host's lease.
@@ -96,8 +103,8 @@ impl Leases {
         let Some(table) = table.as_mut() else { return };
         let joins_end = table.joins_end.map_or(now, |end| end.max(now)) + JOIN_TIME;
         table.joins_end = Some(joins_end.min(now + JOIN_WAVE_MAX));
-        if let Some(lease) = table.lease(host, now) {
-            lease.heard = lease.heard.max(Some(now));
+        if table.lease(host, now).is_some() {
+            table.hear(host, now);
         }
     }
 
@@ -118,9 +125,10 @@ impl Leases {
     /// Stores the pool status from the host's latest heartbeat.
     pub fn note_pools(&self, term: u64, host: &str, pools: &[PoolStatus]) {
         let mut table = self.lock_for_term(term);
-        if let Some(lease) = table.as_mut().and_then(|table| table.hosts.get_mut(host)) {
+        let Some(table) = table.as_mut() else { return };
+        table.update(host, |lease| {
             lease.pools = pools.iter().take(POOLS_MAX).cloned().collect();
-        }
+        });
     }
 
     /// The status of the host's pools; empty if this leader has no heartbeat from the host yet.
@@ -135,14 +143,8 @@ impl Leases {
     /// The names of the stalled `pools` for which Ceph answers no host.
     pub(crate) fn shared_stalls(&self, pools: &[PoolStatus], now: Instant) -> Vec<String> {
         let answers = |name: &str| {
-            let table = self.table.lock();
-            let current = table.hosts.values().filter(|lease| {
-                lease
-                    .heard
-                    .is_some_and(|heard| now.saturating_duration_since(heard) <= POOLS_AGE_MAX)
-            });
-            let mut reported = current.flat_map(|lease| &lease.pools);
-            reported.any(|pool| pool.name == name && !pool.stalled && pool.problem.is_empty())
+            let latest = self.table.lock().answers.latest(name);
+            latest.is_some_and(|heard| now.saturating_duration_since(heard) <= POOLS_AGE_MAX)
         };
         let shared = pools
             .iter()
@@ -272,7 +274,14 @@ impl Leases {
                 expired.push(host.to_owned());
             }
         }
-        table.hosts.retain(|host, _| known.contains(host.as_str()));
+        let answers = &mut table.answers;
+        table.hosts.retain(|host, lease| {
+            let is_known = known.contains(host.as_str());
+            if !is_known {
+                answers.remove(lease);
+            }
+            is_known
+        });
         expired
     }
 
@@ -322,7 +331,43 @@ pub(crate) fn long_silence(timeout: Duration) -> Duration {
     timeout / 2
 }
 
+impl PoolAnswers {
+    fn add(&mut self, lease: &Lease) {
+        let Some(heard) = lease.heard else { return };
+        for pool in lease.usable_pools() {
+            let times = self.0.entry(pool.name.clone()).or_default();
+            *times.entry(heard).or_default() += 1;
+        }
+    }
+
+    fn remove(&mut self, lease: &Lease) {
+        let Some(heard) = lease.heard else { return };
+        for pool in lease.usable_pools() {
+            let Some(times) = self.0.get_mut(&pool.name) else {
+                continue;
+            };
+            if let Some(count) = times.remove(&heard).filter(|count| *count > 1) {
+                times.insert(heard, count - 1);
+            }
+            if times.is_empty() {
+                self.0.remove(&pool.name);
+            }
+        }
+    }
+
+    /// The last contact with any host that reports the pool as usable.
+    fn latest(&self, pool: &str) -> Option<Instant> {
+        self.0.get(pool)?.keys().next_back().copied()
+    }
+}
+
 impl Lease {
+    fn usable_pools(&self) -> impl Iterator<Item = &PoolStatus> {
+        self.pools
+            .iter()
+            .filter(|pool| !pool.stalled && pool.problem.is_empty())
+    }
+
     fn has_expired(&self, timeout: Duration, now: Instant) -> bool {
         now.saturating_duration_since(self.received) > timeout
     }
@@ -351,6 +396,19 @@ impl TermGuard<'_> {
 }
 
 impl Table {
+    fn hear(&mut self, host: &str, now: Instant) {
+        self.update(host, |lease| lease.heard = lease.heard.max(Some(now)));
+    }
+
+    /// Changes the host's lease, if it has one, and keeps `answers` in step.
+    fn update(&mut self, host: &str, change: impl FnOnce(&mut Lease)) {
+        if let Some(lease) = self.hosts.get_mut(host) {
+            self.answers.remove(lease);
+            change(lease);
+            self.answers.add(lease);
+        }
+    }
+
     /// The host's lease; it starts now if the host is new in this term. `None` if the table is full.
     fn lease(&mut self, host: &str, now: Instant) -> Option<&mut Lease> {
         if !self.hosts.contains_key(host) {
@@ -458,23 +516,44 @@ mod tests {
         assert!(leases.may_answer(2, "host1"));
     }
 
+    fn ceph(stalled: bool) -> [PoolStatus; 1] {
+        [PoolStatus {
+            name: "ceph1".to_owned(),
+            stalled,
+            ..PoolStatus::default()
+        }]
+    }
+
+    #[test]
+    fn a_pools_answer_counts_until_its_host_stalls_or_is_removed() {
+        let (leases, start) = (Leases::default(), Instant::now());
+        let is_shared = |ms| !leases.shared_stalls(&ceph(true), at(start, ms)).is_empty();
+        for (host, ms) in [("host1", 0), ("host2", 0), ("host3", 9_000)] {
+            leases.note(1, host, at(start, ms));
+            leases.note_pools(1, host, &ceph(false));
+        }
+        assert!(!is_shared(24_000));
+        for host in ["host2", "host3"] {
+            leases.note_pools(1, host, &ceph(true));
+        }
+        assert_eq!([is_shared(15_000), is_shared(15_001)], [false, true]);
+        leases.note_registration(1, "host1", at(start, 20_000));
+        assert!(!is_shared(30_000));
+        leases.begin_host_down(1, [("host2", true)], TIMEOUT, at(start, 30_000));
+        assert!(is_shared(30_000));
+        assert!(leases.table.lock().answers.0.is_empty());
+    }
+
     #[test]
     fn a_stall_is_shared_unless_ceph_answers_a_live_host() {
         let (leases, start) = (Leases::default(), Instant::now());
-        let pools = |stalled| {
-            [PoolStatus {
-                name: "ceph1".to_owned(),
-                stalled,
-                ..PoolStatus::default()
-            }]
-        };
         leases.note(1, "host2", start);
-        leases.note_pools(1, "host2", &pools(true));
-        assert_eq!(leases.shared_stalls(&pools(true), start), ["ceph1"]);
-        leases.note_pools(1, "host2", &pools(false));
-        assert!(leases.shared_stalls(&pools(true), start).is_empty());
+        leases.note_pools(1, "host2", &ceph(true));
+        assert_eq!(leases.shared_stalls(&ceph(true), start), ["ceph1"]);
+        leases.note_pools(1, "host2", &ceph(false));
+        assert!(leases.shared_stalls(&ceph(true), start).is_empty());
         assert_eq!(
-            leases.shared_stalls(&pools(true), start + 2 * POOLS_AGE_MAX),
+            leases.shared_stalls(&ceph(true), start + 2 * POOLS_AGE_MAX),
             ["ceph1"]
         );
     }
