@@ -49,7 +49,15 @@ impl PoolView {
         }
     }
 
+    /// Hosts report the size 0 for a Ceph pool whose space they do not know.
+    fn has_known_space(&self) -> bool {
+        self.size_bytes > 0
+    }
+
     fn space(&self) -> String {
+        if !self.has_known_space() {
+            return "free space unknown".to_owned();
+        }
         let (free, size) = (units::bytes(self.free_bytes), units::bytes(self.size_bytes));
         format!("{free} of {size} free")
     }
@@ -57,7 +65,7 @@ impl PoolView {
 
 /// The space of all pools, and the sizes to which their volumes may grow.
 pub struct PoolSpace {
-    /// Of each pool that a host offers, the report with the least free space.
+    /// Of each pool that a host offers, the report with the least free space. Reports of unknown space come last.
     pools: BTreeMap<String, PoolView>,
     promised_bytes: BTreeMap<String, u64>,
 }
@@ -66,9 +74,10 @@ impl PoolSpace {
     fn new(hosts: Vec<v1::Host>, volumes: &[VolumeView]) -> Self {
         let mut pools: BTreeMap<String, PoolView> = BTreeMap::new();
         let reports = hosts.into_iter().flat_map(|host| host.pools).map(PoolView::from);
+        let rank = |pool: &PoolView| (!pool.has_known_space(), pool.free_bytes);
         for report in reports.filter(|report| report.problem.is_none()) {
             let known = pools.entry(report.name.clone()).or_insert_with(|| report.clone());
-            if report.free_bytes < known.free_bytes {
+            if rank(&report) < rank(&*known) {
                 *known = report;
             }
         }
@@ -80,6 +89,10 @@ impl PoolSpace {
             pools,
             promised_bytes,
         }
+    }
+
+    fn known(&self, pool: &str) -> Option<&PoolView> {
+        self.pools.get(pool).filter(|pool| pool.has_known_space())
     }
 
     /// A line for each pool.
@@ -94,7 +107,7 @@ impl PoolSpace {
 
     /// A warning if the pool's volumes may grow beyond its size.
     pub fn warning(&self, pool: &str) -> Option<String> {
-        let space = self.pools.get(pool)?;
+        let space = self.known(pool)?;
         let promised = *self.promised_bytes.get(pool)?;
         (promised > space.size_bytes).then(|| {
             format!(
@@ -107,7 +120,7 @@ impl PoolSpace {
 
     /// Adds the space of its pool to a volume.
     pub fn add_to(&self, volume: &mut VolumeView) {
-        let pool = self.pools.get(&volume.pool).filter(|_| volume.export.is_none());
+        let pool = self.known(&volume.pool).filter(|_| volume.export.is_none());
         volume.pool_size_bytes = pool.map(|pool| pool.size_bytes);
         volume.pool_free_bytes = pool.map(|pool| pool.free_bytes);
     }
@@ -353,5 +366,22 @@ mod tests {
         space.add_to(&mut listed);
         assert_eq!(listed.pool_free_bytes, Some(10 * GIB));
         assert_eq!(space.warning("fast"), None);
+    }
+
+    #[test]
+    fn unknown_space_is_not_shown_as_zero() {
+        let mut unknown = host(0, "");
+        unknown.pools[0].size_bytes = 0;
+        let space = PoolSpace::new(vec![unknown.clone()], &[volume(1)]);
+        assert_eq!(
+            space.lines(),
+            ["pool default: free space unknown, its volumes may grow to 1.0 GiB"]
+        );
+        assert_eq!(space.warning("default"), None);
+        let mut listed = volume(1);
+        space.add_to(&mut listed);
+        assert_eq!((listed.pool_size_bytes, listed.pool_free_bytes), (None, None));
+        PoolSpace::new(vec![unknown.clone(), host(10, ""), unknown], &[]).add_to(&mut listed);
+        assert_eq!(listed.pool_free_bytes, Some(10 * GIB));
     }
 }

@@ -1,6 +1,6 @@
 import { expect, test } from "vitest";
 
-import { bytes, counted, instant, mib, micros, millis, percent, relative, span } from "./format";
+import { bytes, counted, freeSpace, instant, mib, micros, millis, percent, relative, span } from "./format";
 
 test("sizes are binary and rounded to a tenth", () => {
   expect([0, 1023, 1024, 1536, 2 ** 20, 2 ** 30 * 1.25, 2 ** 40].map(bytes)).toEqual([
@@ -55,4 +55,9 @@ test("a count of one uses the singular", () => {
     "0 VMs",
     "20,000 VMs",
   ]);
+});
+
+test("a pool without a size has unknown space", () => {
+  expect(freeSpace(0, 0)).toBe("free space unknown");
+  expect(freeSpace(0, 1024)).toBe("0 B of 1.0 KiB free");
 });

@@ -26,6 +26,11 @@ export function bytes(value: number): string {
   return `${Math.round(value)} B`;
 }
 
+/** Formats a pool's space. Hosts report the size 0 if they do not know it. */
+export function freeSpace(free: number, size: number): string {
+  return size === 0 ? "free space unknown" : `${bytes(free)} of ${bytes(size)} free`;
+}
+
 /** Formats a size in MiB without a trailing ".0": `512 MiB`, `4 GiB`, `1.5 GiB`. */
 export function mib(value: number): string {
   return value === 0 ? "0 MiB" : bytes(value * MIB).replace(".0 ", " ");

@@ -1,7 +1,7 @@
 import "./meter.css";
 
 import type { CopyProgress } from "../api/types";
-import { bytes, percent } from "../lib/format";
+import { bytes, freeSpace, percent } from "../lib/format";
 
 export interface MeterProps {
   /** Name of the measured quantity, for screen readers. */
@@ -41,6 +41,7 @@ export function CopyMeter({ label, progress }: { label: string; progress: CopyPr
 }
 
 export function SpaceMeter({ pool, size, free }: { pool: string; size: number; free: number }) {
-  const text = `${bytes(free)} of ${bytes(size)} free`;
+  const text = freeSpace(free, size);
+  if (size === 0) return <span class="muted">{text}</span>;
   return <Meter label={`Used space in ${pool}`} value={size - free} max={size} text={text} fills />;
 }
