@@ -151,6 +151,14 @@ fn a_shutdown_shows_its_progress_until_the_guests_have_stopped() {
 }
 
 #[test]
+fn a_shutdown_without_running_guests_says_that_it_waits_for_ceph() {
+    let fake = Fake::start();
+    fake.state().shutdown = vec![shutdown(Stopping, 0, 0), shutdown(Stopped, 0, 0)];
+    let words = "waiting for the cluster to shut down: setting the flag noout";
+    assert_says(&fake, "cluster shutdown --yes", 0, words);
+}
+
+#[test]
 fn a_shutdown_names_the_operations_that_still_copy_data() {
     let fake = Fake::start();
     let copying = |phase| {

@@ -132,6 +132,10 @@ impl ClusterShutdownView {
             _ if self.vms_running == 0 && !operations.is_empty() => {
                 format!("operations still copying data: {operations}")
             }
+            // The leader delays the next phase only for these flags.
+            (ShutdownPhase::Stopping, _) if self.vms_running == 0 => {
+                "setting the flag noout on the hosts' Ceph disks, if any".to_owned()
+            }
             _ => format!("VMs still running: {}", self.vms_running),
         };
         match self.vms_unreachable {

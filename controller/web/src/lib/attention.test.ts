@@ -1,7 +1,7 @@
 import { expect, test } from "vitest";
 
 import type { Cluster, Host, MemberRole, Vm } from "../api/types";
-import { ofCluster, ofHosts, ofVms, worstFirst } from "./attention";
+import { ofCluster, ofHosts, ofShutdown, ofVms, worstFirst } from "./attention";
 
 const NOW = Date.UTC(2026, 0, 1);
 const DAY_S = 86_400;
@@ -148,6 +148,20 @@ test("a held feature level needs attention only when it could rise", () => {
 test("VMs that wait for the end of a cluster shutdown are not listed", () => {
   const items = [vm("web", { reason: { code: "cluster_shutdown", message: "" } })];
   expect(ofVms("pending", { items, next_page: null })).toEqual([]);
+});
+
+test("a cluster shutdown without running guests waits for Ceph", () => {
+  const { detail } = ofShutdown({
+    phase: "stopping",
+    started_ms: 1,
+    requested_by: "user/admin",
+    force_after_ms: 60_000,
+    rebooted_hosts: [],
+    vms_running: 0,
+    vms_unreachable: 0,
+    operations: [],
+  });
+  expect(detail).toContain("noout");
 });
 
 test("limits that need no action are not listed", () => {

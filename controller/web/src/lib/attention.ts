@@ -115,12 +115,16 @@ export function ofShutdown(shutdown: NonNullable<Cluster["shutdown"]>): Matter {
       : vms_unreachable > 0 || operations.length > 0
         ? "The guests on reachable hosts have stopped"
         : "The machines can be powered off";
+  const stopping =
+    vms_running === 0 && operations.length === 0
+      ? "Setting the flag noout on the hosts' Ceph disks, if any"
+      : `${counted(vms_running, "VM")} still running`;
   const lost =
     vms_unreachable > 0 ? `. ${counted(vms_unreachable, "VM")} on lost hosts may still be running` : "";
   return {
     tone: "bad",
     title: phase === "stopped" ? "The cluster is shut down" : "The cluster is shutting down",
-    detail: (phase === "stopped" ? stopped : `${counted(vms_running, "VM")} still running`) + lost + copying,
+    detail: (phase === "stopped" ? stopped : stopping) + lost + copying,
     href: "/cluster",
   };
 }

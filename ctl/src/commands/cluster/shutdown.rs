@@ -68,7 +68,7 @@ pub async fn shutdown(session: &Session, args: &ShutdownArgs) -> Result<()> {
         sequel: "the shutdown continues, `ctl cluster start` ends it".to_owned(),
         interval: POLL_INTERVAL,
         notice_delay: Duration::ZERO,
-        ..Wait::new(session.out, "the guests to shut down", deadline)
+        ..Wait::new(session.out, "the cluster to shut down", deadline)
     };
     let cluster = wait.until(async || read(session).await, progress).await?;
     let outcome = match cluster
