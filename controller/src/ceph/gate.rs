@@ -16,14 +16,12 @@ use drover_proto::v1::{
     AdvanceCephGate, CephCluster, CephDaemon, CephGateDecision, CephGateStep, CephPermit, CephQuestion,
     Drain, DrainPhase,
 };
-use drover_state::State;
+use drover_state::{State, is_own_drain};
 
 use super::flags::RETURN_TIMEOUT;
 use super::observer::{FAST_INTERVAL, MAINTENANCE_INTERVAL, key_of};
 use super::reading::{Reading, stop_question};
-use super::verdict::{
-    SILENT, Verdict, is_own_drain, is_unused, is_withdrawn, judge, rival, running_daemons, waiting_for,
-};
+use super::verdict::{SILENT, Verdict, is_unused, is_withdrawn, judge, rival, running_daemons, waiting_for};
 use super::watch::{Watch, Watches, gating, last_reading};
 
 /// How long Ceph must refuse before a clearance is withdrawn. Ordinary peering takes less.

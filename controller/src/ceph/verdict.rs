@@ -6,7 +6,7 @@ use drover_failpoints::seeded_bug;
 use drover_proto::Code;
 use drover_proto::ceph::COPIES;
 use drover_proto::v1::{CephCluster, CephDaemon, CephMonitor, Drain, DrainPhase};
-use drover_state::{State, drain_phase};
+use drover_state::{State, drain_phase, is_own_drain};
 
 use super::reading::{Reading, recorded, stop_question, with_host};
 use super::removal_checks::space_by_host;
@@ -103,11 +103,6 @@ fn why_osds_are_needed(record: &CephCluster, reading: &Reading, host: &str) -> S
         None => format!("Ceph does not confirm that writes continue without the OSDs of {host}"),
     };
     format!("{cause}; see `ctl ceph status`")
-}
-
-/// Whether the host has requested its drain itself, because it shuts down.
-pub(super) fn is_own_drain(host: &str, drain: &Drain) -> bool {
-    drain.requested_by.strip_prefix("host/") == Some(host)
 }
 
 /// Whether the drain has failed because Ceph needs the permit's holder again.

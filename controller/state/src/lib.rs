@@ -54,7 +54,7 @@ pub use desired::touched::Topic;
 pub use fields::quoted;
 pub use firewall::lists::FirewallReader;
 pub use hosts::identity::{check_host_ids, check_takeover};
-pub use hosts::{check_not_switching_off, drain_phase, has_pool, id_changed};
+pub use hosts::{check_not_switching_off, drain_phase, has_pool, id_changed, is_own_drain};
 pub use migrations::recent_times::{commit_us, pause_us, round_trip_us, state_us};
 pub use networks::forwards::port_in_use;
 pub use operations::conflicts::can_relocate;

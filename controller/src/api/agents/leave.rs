@@ -11,8 +11,8 @@ use drover_proto::v1::{
     ReleaseControllerResponse, ShutdownPhase, StopLeasedVms,
 };
 use drover_proto::{ApiError, Code};
-use drover_state::State;
 use drover_state::levels::{ALL_CONFLICTS, DEPARTURES};
+use drover_state::{State, is_own_drain};
 
 use crate::api::calls::on_leader::Call;
 use crate::machine_ip::machine_ip;
@@ -156,7 +156,7 @@ fn other_drains(state: &State, name: &str) -> Vec<(IpAddr, Stage)> {
             return None;
         }
         let is_earlier = (drain.changed_ms, spec.name.as_str()) < turn;
-        let by_itself = drain.requested_by == format!("host/{}", spec.name);
+        let by_itself = is_own_drain(&spec.name, drain);
         let stage = match drain.phase() {
             DrainPhase::Moving if is_leaving(state, &spec.name) => Stage::Leaving,
             DrainPhase::Empty | DrainPhase::Failed if is_earlier && by_itself => Stage::Released,

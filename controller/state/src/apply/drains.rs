@@ -23,7 +23,7 @@ use super::drain_data::forget_data;
 use super::restarts::explain_restart;
 use super::{Applied, Tx, bounded, reason};
 use crate::fields::{self, invalid, quoted};
-use crate::hosts::drain_phase;
+use crate::hosts::{drain_phase, is_own_drain};
 use crate::levels::{ALL_CONFLICTS, DEPARTURES, DRAINS_YIELD, HOST_DATA};
 use crate::limits::{DRAIN_MS_MAX, SHUTDOWN_MS};
 use crate::scheduling::cordons::drains_data;
@@ -395,7 +395,7 @@ impl Tx<'_> {
         };
         let stopped = drain.vms.extract_if(.., |vm| vm.stopped);
         let stopped: Vec<String> = stopped.map(|vm| vm.vm).collect();
-        let is_leaving = drain.requested_by == format!("host/{name}");
+        let is_leaving = is_own_drain(name, drain);
         for name in stopped {
             // The start fails if the VM is being deleted.
             if self.start_vm(&StartVm { name: name.clone() }).is_ok()

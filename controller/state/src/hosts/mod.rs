@@ -56,6 +56,11 @@ pub fn drain_phase(host: &Host) -> DrainPhase {
     host.drain.as_ref().map_or(DrainPhase::Unspecified, Drain::phase)
 }
 
+/// Whether the host has requested its drain itself, because it shuts down.
+pub fn is_own_drain(host: &str, drain: &Drain) -> bool {
+    drain.requested_by.strip_prefix("host/") == Some(host)
+}
+
 /// Whether a drain requires all VMs to leave the host.
 pub(crate) fn is_drained(host: &Host) -> bool {
     matches!(drain_phase(host), DrainPhase::Moving | DrainPhase::Empty)
@@ -71,4 +76,22 @@ pub fn check_not_switching_off(host: &Host) -> Result<(), ApiError> {
         return Err(ApiError::new(Code::HostDown, message).field("host"));
     }
     Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_the_host_itself_requests_its_own_drain() {
+        let is_own = |caller: &str| {
+            let drain = Drain {
+                requested_by: caller.to_owned(),
+                ..Drain::default()
+            };
+            is_own_drain("host1", &drain)
+        };
+        let callers = ["host/host1", "host/host10", "user/host1", "host1"];
+        assert_eq!(callers.map(is_own), [true, false, false, false]);
+    }
 }

@@ -8,6 +8,7 @@ use drover_proto::{ApiError, Code};
 use super::records::drain_id;
 use super::table::{OperationBy, id_of, is_background};
 use crate::fields::listed;
+use crate::hosts::is_own_drain;
 use crate::levels::{ALL_CONFLICTS, BACKUP_HEALTH};
 use crate::state::State;
 use crate::state::backups::{is_read, staged};
@@ -81,7 +82,7 @@ impl State {
     /// Like [`Self::check_host_idle`], but a host that drains itself is shutting down and cannot wait.
     pub(crate) fn check_drain_may_end(&self, host: &str) -> Result<(), ApiError> {
         match self.host(host).and_then(|host| host.drain.as_ref()) {
-            Some(drain) if drain.requested_by != format!("host/{host}") => self.check_host_idle(host),
+            Some(drain) if !is_own_drain(host, drain) => self.check_host_idle(host),
             _ => Ok(()),
         }
     }

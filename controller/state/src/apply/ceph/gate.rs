@@ -16,6 +16,7 @@ use super::records::{check_revision, conflict};
 use super::validate;
 use crate::apply::{Applied, Tx, bounded, reason};
 use crate::fields::{check_count, invalid, non_empty_or};
+use crate::hosts::is_own_drain;
 use crate::limits::CEPH_DAEMONS_MAX;
 use crate::scheduling::drain_end::{NOT_AGREED, has_vms};
 
@@ -42,8 +43,7 @@ impl Tx<'_> {
             CephGateStep::Take => self.take_permit(host, &drain, decision.awaited)?,
             CephGateStep::Clear => self.clear_drain(host, &drain)?,
             CephGateStep::Waive => {
-                let is_own =
-                    drain.phase() == DrainPhase::Moving && drain.requested_by == format!("host/{host}");
+                let is_own = drain.phase() == DrainPhase::Moving && is_own_drain(host, &drain);
                 need(is_own, host, "is not draining itself")?;
                 self.skip_ceph_gate(host);
             }
