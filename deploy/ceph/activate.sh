@@ -67,6 +67,8 @@ fi
 # The first start of a boot does not ask, because all monitors may be starting.
 if [ -e "$stamp" ] && is_removed; then
   echo "$kind.$id was removed from Ceph, and stays stopped" >&2
+  # A removed monitor exits, but its manager does not notice the removal.
+  if [ "$kind" = mon ] && [ -f "/etc/ceph/drover/mgr.$id" ]; then systemctl --no-block stop "ceph-mgr@$id"; fi
   exit 1
 fi
 mkdir -p "${stamp%/*}" && touch "$stamp"

@@ -160,4 +160,36 @@ mod tests {
         assert_eq!(setting(&edited, "public_addr"), Some("v2:[fd00::2]:3300"));
         assert_eq!(setting(&edited, "osd_memory_target"), Some("1073741824"));
     }
+
+    #[test]
+    fn a_manager_is_stopped_only_with_its_removed_monitor() {
+        const REMOVED: &str = r#"{"fsid":"a","mons":[{"name":"node2"}]}"#;
+        const PRESENT: &str = r#"{"fsid":"a","mons":[{"name":"node1"}]}"#;
+        // These functions replace the script's calls to Ceph and systemd.
+        const MOCKS: &str = r#"timeout() { echo "$MAP"; }; systemctl() { echo "$@"; }"#;
+        let dir = tempfile::tempdir().unwrap();
+        fs::create_dir(dir.path().join("drover")).unwrap();
+        for file in ["ceph.conf", "mon.node1", "drover/mon.node1", "drover/mgr.node1"] {
+            fs::write(dir.path().join(file), "").unwrap();
+        }
+        let script = ACTIVATE
+            .replace("/etc/ceph", ".")
+            .replace("/run/drover-ceph", ".");
+        for (map, code, calls) in [
+            (REMOVED, 1, "--no-block stop ceph-mgr@node1\n"),
+            (PRESENT, 0, ""),
+            ("", 0, ""),
+        ] {
+            let ended = std::process::Command::new("sh")
+                .arg("-c")
+                .arg(format!("{MOCKS}\n{script}"))
+                .args(["drover-activate", "mon", "node1"])
+                .env("MAP", map)
+                .current_dir(dir.path())
+                .output()
+                .unwrap();
+            assert_eq!(ended.status.code(), Some(code), "{ended:?}");
+            assert_eq!(String::from_utf8_lossy(&ended.stdout), calls);
+        }
+    }
 }
