@@ -1,6 +1,6 @@
 //! Connects to Ceph, and sends commands to its monitors.
 
-use std::ffi::{CString, c_char};
+use std::ffi::{CString, c_char, c_int};
 use std::fs::File;
 use std::io::{self, ErrorKind};
 use std::ptr::null_mut;
@@ -82,11 +82,8 @@ impl Monitors {
         configure(&monitors)?;
         // SAFETY: the handle is valid.
         let connected = unsafe { (monitors.ceph.rados_connect)(monitors.cluster) };
-        let error = match check(connected) {
-            Ok(0) => return Ok(monitors),
-            // After a slow login, librados can give up and return its internal value for "in progress".
-            Ok(_) => ErrorKind::TimedOut.into(),
-            Err(error) => error,
+        let Err(error) = check_connected(connected) else {
+            return Ok(monitors);
         };
         let message = match error.kind() {
             ErrorKind::TimedOut => {
@@ -203,10 +200,32 @@ impl Drop for Monitors {
     }
 }
 
+/// Interprets the result of `rados_connect`.
+fn check_connected(result: c_int) -> io::Result<()> {
+    match check(result)? {
+        0 => Ok(()),
+        // After a slow login, librados can give up and return its internal value for "in progress".
+        _ => Err(ErrorKind::TimedOut.into()),
+    }
+}
+
 fn check_readable(path: &str) -> io::Result<()> {
     File::open(path).map(drop).map_err(|error| {
         io::Error::other(format!(
             "{path}: {error}; the agent's user must be able to read it"
         ))
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_login_that_is_still_in_progress_has_timed_out() {
+        let outcome = |result: c_int| check_connected(result).map_err(|error| error.kind());
+        assert_eq!(outcome(0), Ok(()));
+        assert_eq!(outcome(1), Err(ErrorKind::TimedOut));
+        assert_eq!(outcome(-libc::EACCES), Err(ErrorKind::PermissionDenied));
+    }
 }
