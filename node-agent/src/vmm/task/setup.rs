@@ -314,12 +314,13 @@ async fn disks(
         } else {
             let is_received = received.contains(volume);
             let is_tracked = writes && boots(desired);
-            // A file's record must be read before the file grows, and an RBD image's once Ceph answers.
             let is_on_ceph = is_ceph(&context.storage.pool_statuses(), &volume.pool);
-            let mut record = None;
-            if is_tracked && !is_on_ceph {
-                record = context.storage.load_tracking(volume).await;
-            }
+            let load = async move {
+                match is_tracked {
+                    true => context.storage.load_tracking(volume).await,
+                    false => None,
+                }
+            };
             let prepare = move || async move {
                 check_desired(vmm)?;
                 match is_received {
@@ -327,10 +328,7 @@ async fn disks(
                     false => context.storage.volume_files(volume, id, writes).await,
                 }
             };
-            let files = wait_out(&vmm.cancelled, prepare).await?;
-            if is_tracked && is_on_ceph {
-                record = context.storage.load_tracking(volume).await;
-            }
+            let (files, record) = with_record(wait_out(&vmm.cancelled, prepare), load, is_on_ceph).await?;
             if let Some(record) = record {
                 record.append_to(records, &files.content.to_string_lossy());
             }
@@ -355,6 +353,22 @@ async fn disks(
         });
     }
     Ok(disks)
+}
+
+/// Prepares a volume and loads its tracking record. A file's record must be read before the file grows, and an RBD image's
+/// once Ceph answers.
+async fn with_record<T, R>(
+    prepare: impl Future<Output = Result<T, ApiError>>,
+    load: impl Future<Output = R>,
+    is_on_ceph: bool,
+) -> Result<(T, R), ApiError> {
+    if is_on_ceph {
+        let files = prepare.await?;
+        Ok((files, load.await))
+    } else {
+        let record = load.await;
+        Ok((prepare.await?, record))
+    }
 }
 
 /// The balloon, if the VM has one. An incoming VM takes its target from the migrated state instead.
@@ -383,6 +397,20 @@ fn nic_config(nic: &Nic) -> Result<NicConfig, ApiError> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[tokio::test]
+    async fn a_tracking_record_is_read_after_the_wait_for_ceph_but_before_a_file_grows() {
+        for is_on_ceph in [true, false] {
+            let is_prepared = std::cell::Cell::new(false);
+            let prepare = async {
+                is_prepared.set(true);
+                Ok::<(), ApiError>(())
+            };
+            let load = async { is_prepared.get() };
+            let ((), was_prepared) = with_record(prepare, load, is_on_ceph).await.unwrap();
+            assert_eq!(was_prepared, is_on_ceph);
+        }
+    }
 
     #[test]
     fn balloon_config_has_the_last_slot_and_the_memory_target() {
