@@ -53,3 +53,40 @@ impl Reconciler for ClusterShutdown {
         )
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use drover_proto::v1::{CephDaemon, CephDaemonKind, CephPhase, NoteCeph, ShutdownClusterRequest};
+
+    use super::*;
+    use crate::reconcile::tests_support::{apply, cluster_with_ceph_pool, seconds_until_command};
+
+    #[test]
+    fn shutdown_waits_15_seconds_for_the_flags_of_osds_on_hosts() {
+        for (host, seconds) in [("host1", 15), ("", 0)] {
+            let mut state = cluster_with_ceph_pool("host1");
+            let osd = CephDaemon {
+                kind: CephDaemonKind::Osd.into(),
+                phase: CephPhase::Ready.into(),
+                id: "00000000-0000-4000-8000-000000000001".into(),
+                host: host.into(),
+                osd: Some(1),
+                ..CephDaemon::default()
+            };
+            let note = NoteCeph {
+                revision: state.ceph().revision,
+                fsid: "aaaaaaaa-0000-4000-8000-000000000000".into(),
+                pools: vec!["ceph1".into()],
+                changed: vec![osd],
+                ..NoteCeph::default()
+            };
+            apply(&mut state, Kind::NoteCeph(note));
+            apply(
+                &mut state,
+                Kind::ShutdownCluster(ShutdownClusterRequest::default()),
+            );
+            let mut task = ClusterShutdown::new(Arc::default());
+            assert_eq!(seconds_until_command(&mut task, &state, 0..99), Some(seconds));
+        }
+    }
+}

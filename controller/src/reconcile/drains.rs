@@ -53,7 +53,9 @@ mod tests {
     use drover_state::{drain_phase, host_of};
 
     use super::*;
-    use crate::reconcile::tests_support::{apply, cluster, now, vm_spec};
+    use crate::reconcile::tests_support::{
+        apply, cluster, cluster_with_ceph_pool, now, seconds_until_command, vm_spec,
+    };
 
     fn task() -> Drains {
         Drains(Arc::default())
@@ -450,6 +452,20 @@ mod tests {
             assert!(task().plan(&state, at(0)).is_empty());
             apply(&mut state, boots("two"));
             assert_eq!(task().plan(&state, at(0)).len(), opens, "{by}");
+        }
+    }
+
+    #[test]
+    fn drain_waits_30_seconds_for_the_search_for_ceph_daemons() {
+        for (ignore_ceph, seconds) in [(false, 30), (true, 0)] {
+            let mut state = cluster_with_ceph_pool("host2");
+            let drain = DrainHostRequest {
+                name: "host1".into(),
+                ignore_ceph,
+                ..DrainHostRequest::default()
+            };
+            apply(&mut state, Kind::DrainHost(drain));
+            assert_eq!(seconds_until_command(&mut task(), &state, 0..99), Some(seconds));
         }
     }
 }

@@ -251,8 +251,8 @@ pub(crate) mod tests_support {
     //! A cluster state for tests.
 
     use drover_proto::v1::{
-        Command, HostCapacity, HostSpec, Image, OfferTerms, RaiseFeatureLevel, ReportedTerms, SetWitnesses,
-        VmSpec, WitnessRef,
+        AddPoolRequest, Command, HostCapacity, HostSpec, Image, OfferTerms, RaiseFeatureLevel, ReportedTerms,
+        SetWitnesses, VmSpec, WitnessRef,
     };
 
     use super::*;
@@ -318,6 +318,25 @@ pub(crate) mod tests_support {
             };
             apply(&mut state, Kind::RegisterHost(spec));
         }
+        state
+    }
+
+    /// A cluster in which `host` offers the Ceph pool `ceph1`, whose daemons are not known.
+    pub(crate) fn cluster_with_ceph_pool(host: &str) -> State {
+        let mut state = cluster();
+        let mut spec = state.host(host).unwrap().spec.clone().unwrap();
+        spec.pools.push("ceph1".into());
+        let pool = AddPoolRequest {
+            name: "ceph1".into(),
+            conf: "/ceph.conf".into(),
+            rbd_pool: "vms".into(),
+            keyring: "/keyring".into(),
+            ..AddPoolRequest::default()
+        };
+        let level = drover_state::levels::CEPH_ON_HOSTS;
+        apply(&mut state, Kind::RaiseFeatureLevel(RaiseFeatureLevel { level }));
+        apply(&mut state, Kind::AddPool(pool));
+        apply(&mut state, Kind::RegisterHost(spec));
         state
     }
 

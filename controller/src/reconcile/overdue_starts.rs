@@ -120,26 +120,18 @@ fn deadline(state: &State, vm: &Vm) -> Duration {
 
 #[cfg(test)]
 mod tests {
-    use drover_proto::v1::{
-        AddPoolRequest, CreateVm, CreateVolume, PoolStatus, RaiseFeatureLevel, VmDisk, Volume,
-    };
+    use drover_proto::v1::{CreateVm, CreateVolume, PoolStatus, RaiseFeatureLevel, VmDisk, Volume};
 
     use super::*;
     use crate::reconcile::placement;
-    use crate::reconcile::tests_support::{apply, cluster, memory, now, seconds_until_command, vm_spec};
+    use crate::reconcile::tests_support::{
+        apply, cluster, cluster_with_ceph_pool, memory, now, seconds_until_command, vm_spec,
+    };
 
     /// The VM `a` is starting on host1, with a volume in the pool `ceph1`.
     fn starting_on_ceph() -> State {
-        let mut state = cluster();
-        let pool = AddPoolRequest {
-            name: "ceph1".into(),
-            conf: "/ceph.conf".into(),
-            rbd_pool: "vms".into(),
-            keyring: "/keyring".into(),
-            ..AddPoolRequest::default()
-        };
+        let mut state = cluster_with_ceph_pool("host1");
         let mut host = state.host("host1").unwrap().spec.clone().unwrap();
-        host.pools.push("ceph1".into());
         host.device_model = 11;
         let volume = Some(Volume {
             name: "root".into(),
@@ -153,8 +145,6 @@ mod tests {
             ..VmDisk::default()
         });
         for kind in [
-            Kind::RaiseFeatureLevel(RaiseFeatureLevel { level: POOL_STALLS }),
-            Kind::AddPool(pool),
             Kind::RegisterHost(host),
             Kind::CreateVolume(CreateVolume { volume }),
             Kind::CreateVm(CreateVm {

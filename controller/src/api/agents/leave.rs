@@ -226,10 +226,9 @@ fn need(
 #[cfg(test)]
 mod tests {
     use drover_proto::v1::{self, CephGateStep};
-    use drover_state::levels::CEPH_ON_HOSTS;
 
     use super::*;
-    use crate::reconcile::tests_support::{apply, cluster, vm_spec};
+    use crate::reconcile::tests_support::{apply, cluster_with_ceph_pool, vm_spec};
 
     const ALL: [&str; 3] = ["leader", "follower", "follower"];
     const ONE_ABSENT: [&str; 3] = ["leader", "follower", "unreachable"];
@@ -249,16 +248,7 @@ mod tests {
 
     /// A cluster with Ceph daemons on host1 and host2. host2 runs a VM, whose disk is on that Ceph if `has_disk`.
     fn with_ceph(has_disk: bool) -> State {
-        let mut state = cluster();
-        let mut host = state.host("host2").unwrap().spec.clone().unwrap();
-        host.pools.push("ceph1".into());
-        let pool = v1::AddPoolRequest {
-            name: "ceph1".into(),
-            conf: "/ceph.conf".into(),
-            rbd_pool: "vms".into(),
-            keyring: "/keyring".into(),
-            ..Default::default()
-        };
+        let mut state = cluster_with_ceph_pool("host2");
         let monitor = |host: &str| v1::CephDaemon {
             kind: v1::CephDaemonKind::Monitor.into(),
             phase: v1::CephPhase::Ready.into(),
@@ -284,9 +274,6 @@ mod tests {
             ..Default::default()
         }));
         for kind in [
-            Kind::RaiseFeatureLevel(v1::RaiseFeatureLevel { level: CEPH_ON_HOSTS }),
-            Kind::AddPool(pool),
-            Kind::RegisterHost(host),
             Kind::NoteCeph(note),
             Kind::CreateVolume(v1::CreateVolume { volume }),
             Kind::CreateVm(v1::CreateVm {
