@@ -69,8 +69,9 @@ fn refresh(consensus: &Consensus, credentials: &Credentials) -> Result<(), ApiEr
     };
     let request = SigningRequest::new()?;
     let name = &credentials.identity().name;
-    let certificate =
-        believed(&authority, credentials)?.sign(IdentityKind::Controller, name, request.der())?;
+    let issue_floor_s = consensus.read(|state| state.issue_floor_s());
+    let ca = believed(&authority, credentials)?.with_issue_floor(issue_floor_s);
+    let certificate = ca.sign(IdentityKind::Controller, name, request.der())?;
     credentials.renew(&request, &certificate, &authority.certificate)?;
     tracing::info!("renewed this controller's certificate");
     Ok(())

@@ -288,6 +288,9 @@ pub const CEPH_ON_HOSTS: u32 = 4;
 /// A VM whose start waits for Ceph has the reason `pool_stalled`.
 pub const POOL_STALLS: u32 = 4;
 
+/// Revocations of certificates and join tokens hold across steps of the cluster's time. See [`crate::State::issue_floor_s`].
+pub const ISSUE_FLOOR: u32 = 4;
+
 /// The level that a controller needs to apply the command: the highest of its kind, its fields and their values.
 pub fn level_of(kind: &Kind) -> u32 {
     let of_values = match kind {

@@ -10,7 +10,7 @@ use drover_proto::v1::fleet_client::FleetClient;
 use drover_proto::v1::raft_client::RaftClient;
 use drover_proto::{Code, v1};
 use drover_state::State;
-use drover_state::levels::REVOCATIONS;
+use drover_state::levels::{ISSUE_FLOOR, REVOCATIONS};
 use tonic::Status;
 use tonic::transport::{Channel, Endpoint};
 
@@ -148,6 +148,37 @@ async fn root_on(cluster: &Cluster, at: usize) -> Credentials {
     std::fs::write(&files.cert, issued.unwrap().into_inner().certificate).unwrap();
     std::fs::write(&files.key, key.key_pem()).unwrap();
     Credentials::load(&files, CLUSTER).unwrap()
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn certificate_signed_after_a_revocation_works_while_the_clock_is_behind() {
+    let (cluster, _) = start(1).await;
+    let mut ada = client(&cluster, 0, &credentials(&cluster, IdentityKind::User, "ada"));
+    ada.set_authority(entrusted(&cluster.files.ca)).await.unwrap();
+    until("the feature level is raised", || {
+        (cluster.node(0).read(State::feature_level) >= ISSUE_FLOOR).then_some(())
+    })
+    .await;
+    let day_ahead = v1::SetClock {
+        offset_ms: 86_400_000,
+        skews: Vec::new(),
+    };
+    let command = v1::Command {
+        kind: Some(v1::command::Kind::SetClock(day_ahead)),
+        ..Default::default()
+    };
+    cluster.propose(command).await;
+    until("the leader sets the time back", || {
+        (cluster.node(0).read(State::issue_floor_s) > 0).then_some(())
+    })
+    .await;
+
+    let mut earlier = client(&cluster, 0, &root_on(&cluster, 0).await);
+    read(&mut earlier).await.unwrap();
+    revoke(&mut ada, "user/admin").await.unwrap();
+    assert_refused(read(&mut earlier).await, "was revoked");
+    let mut later = client(&cluster, 0, &root_on(&cluster, 0).await);
+    read(&mut later).await.unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread")]

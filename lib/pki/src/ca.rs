@@ -31,6 +31,10 @@ const CA_VALIDITY: Duration = Duration::days(3650);
 pub(crate) const CERT_VALIDITY: Duration = Duration::days(825);
 /// Tolerated clock difference between the machines of a cluster.
 pub(crate) const CLOCK_SKEW: Duration = Duration::hours(1);
+/// Begins a subject's description that states the issue time, in Unix seconds. Without one, the validity gives that time.
+pub(crate) const ISSUED_AT: &str = "issued at ";
+/// The OID of the attribute `description` (RFC 4519 section 2.5).
+const DESCRIPTION: [u64; 4] = [2, 5, 4, 13];
 
 /// The CA's files, in its folder.
 const CERT_FILE: &str = "ca.pem";
@@ -47,6 +51,8 @@ pub struct ClusterCa {
     issuer: Issuer<'static, KeyPair>,
     /// The date of its certificates; `None`: by this machine's clock.
     now: Option<OffsetDateTime>,
+    /// The minimum issue time of its certificates, in Unix seconds.
+    issue_floor_s: u64,
 }
 
 /// A new certificate with its private key, both PEM.
@@ -70,6 +76,7 @@ impl ClusterCa {
             chain_pem: String::new(),
             issuer: Issuer::new(params, key),
             now: None,
+            issue_floor_s: 0,
         })
     }
 
@@ -89,6 +96,7 @@ impl ClusterCa {
             chain_pem: by_this_one + &self.chain_pem,
             issuer: Issuer::new(params, key),
             now: None,
+            issue_floor_s: 0,
         })
     }
 
@@ -181,6 +189,7 @@ impl ClusterCa {
             chain_pem,
             issuer,
             now: None,
+            issue_floor_s: 0,
         })
     }
 
@@ -232,6 +241,15 @@ impl ClusterCa {
         Self { now, ..self }
     }
 
+    /// Sets the minimum issue time that revocations see in certificates, in Unix seconds. Their validity still begins now.
+    #[must_use]
+    pub fn with_issue_floor(self, issue_floor_s: u64) -> Self {
+        Self {
+            issue_floor_s,
+            ..self
+        }
+    }
+
     /// Issues a certificate for the key in a signing request (PKCS #10, DER). Everything else in the request is ignored.
     pub fn sign(&self, kind: IdentityKind, name: &str, request: &[u8]) -> Result<String, PkiError> {
         self.certify(kind, name, None, &requested_key(request)?)
@@ -270,6 +288,13 @@ impl ClusterCa {
         let ends =
             validity(&self.own()?).and_then(|(_, until)| OffsetDateTime::from_unix_timestamp(until).ok());
         params.not_after = ends.map_or(params.not_after, |ends| ends.min(params.not_after));
+        let dated_s = params.not_before.saturating_add(CLOCK_SKEW).unix_timestamp();
+        if self.issue_floor_s > u64::try_from(dated_s).unwrap_or(0) {
+            let issued = format!("{ISSUED_AT}{}", self.issue_floor_s);
+            params
+                .distinguished_name
+                .push(DnType::from_oid(&DESCRIPTION), issued);
+        }
         if let Some(machine) = machine {
             params
                 .distinguished_name

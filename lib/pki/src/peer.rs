@@ -10,8 +10,9 @@ use ring::digest::{SHA256, digest};
 use rustls::RootCertStore;
 use rustls::server::WebPkiClientVerifier;
 use rustls_pki_types::{CertificateDer, UnixTime};
+use x509_parser::oid_registry::OID_X509_DESCRIPTION;
 
-use crate::ca::CLOCK_SKEW;
+use crate::ca::{CLOCK_SKEW, ISSUED_AT};
 use crate::files::certificates;
 use crate::identity::{issuer_key_id_of, seconds};
 use crate::{Identity, IdentityKind, PkiError, identity_of};
@@ -39,11 +40,16 @@ impl VerifiedPeer {
         let (_, own) = x509_parser::parse_x509_certificate(&chain[0])
             .map_err(|error| PkiError::Certificate(error.to_string()))?;
         let authorities = chain.iter().take(CHAIN_MAX).filter_map(issuer_key_id_of);
+        let dated_s = seconds(&chain[0])
+            .0
+            .saturating_add_signed(CLOCK_SKEW.whole_seconds());
+        let stated_s = own
+            .subject()
+            .iter_by_oid(&OID_X509_DESCRIPTION)
+            .find_map(|text| text.as_str().ok()?.strip_prefix(ISSUED_AT)?.parse::<u64>().ok());
         let mut certificate = CertificateInfo {
             owner: format!("{}/{}", identity.kind, identity.name),
-            issued_s: seconds(&chain[0])
-                .0
-                .saturating_add_signed(CLOCK_SKEW.whole_seconds()),
+            issued_s: stated_s.unwrap_or(dated_s),
             authorities: authorities.filter(|id| id.len() <= KEY_ID_BYTES_MAX).collect(),
             ..CertificateInfo::default()
         };

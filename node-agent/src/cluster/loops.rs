@@ -103,7 +103,6 @@ pub async fn register(context: Arc<Context>, mut spec: HostSpec) {
         context.storage.describe(&mut spec, complete_by).await;
         pool_errors.log(pool_problems(context.storage.pool_statuses()).as_ref().copied());
         spec.certificate_until_s = context.credentials.valid_until().own_s;
-        spec.certificate_issued_s = context.credentials.certificate().issued_s;
         let authority = context.credentials.certificate().authorities.first().cloned();
         spec.certificate_authority = authority.unwrap_or_default();
         context.processes.describe(&mut spec, complete_by).await;

@@ -33,9 +33,16 @@ pub(crate) fn refuse_removed(state: &State, caller: &Caller) -> Result<(), ApiEr
     let Some(removed_ms) = state.host_certificate_revoked_ms(name, issued_s) else {
         return Ok(());
     };
+    let (removed_s, floor_s) = (removed_ms / 1_000, state.issue_floor_s());
+    let remedy = if floor_s > removed_s {
+        format!(
+            "the cluster's time was set back, so join with a new token, or use `ctl ca issue` after {floor_s} s"
+        )
+    } else {
+        "create a new one with `ctl ca issue`".to_owned()
+    };
     let message = format!(
-        "host {name} was removed from the cluster at {} s, and its certificate was issued at {issued_s} s (Unix time): create a new one with `ctl ca issue`",
-        removed_ms / 1_000
+        "host {name} was removed from the cluster at {removed_s} s, and its certificate was issued at {issued_s} s (Unix time): {remedy}"
     );
     Err(ApiError::new(Code::Denied, message).field("host"))
 }

@@ -36,11 +36,13 @@ impl Shared {
             ApiError::new(Code::Denied, message)
         })?;
         let ca = believed(&authority, &self.credentials)?;
-        // Issue times are compared with host removal times, so use cluster time if the feature level corrects it.
+        // Issue times are compared with the cutoffs of revocations, so use cluster time if the feature level corrects it.
         Ok(self
             .consensus
             .read(|state| match state.feature_level() >= CLUSTER_TIME {
-                true => ca.at_time(self.consensus.now_ms(state)),
+                true => ca
+                    .at_time(self.consensus.now_ms(state))
+                    .with_issue_floor(state.issue_floor_s()),
                 false => ca,
             }))
     }

@@ -8,14 +8,19 @@
 //! ```
 //!
 //! Times that identify something are not moved: those of volumes, networks, switch-offs and the lineage. Neither is the
-//! audit log, nor are revocations: the dates in certificates stay, too.
+//! audit log, nor are the cutoffs of revocations: the dates in certificates stay, too.
+//!
+//! After a step back, certificates can therefore be dated in the future. The **issue floor** lies above every time that the
+//! cluster has stepped back from. A revocation covers at least the floor, and then raises it. The controllers issue no
+//! certificate below the floor, so a revocation covers those that they issued before it, and none that they issue later.
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use drover_proto::revocation::CONTROLLER;
 use drover_proto::v1::{CommandResponse, SetClock};
 
 use super::{Applied, Tx};
-use crate::levels::CLUSTER_TIME;
+use crate::levels::{CLUSTER_TIME, ISSUE_FLOOR};
 use crate::limits::LOSSES_WITHIN_MS;
 use crate::state::State;
 
@@ -48,6 +53,27 @@ impl State {
     /// The sum of all corrections of the cluster's time.
     pub fn clock_offset_ms(&self) -> i64 {
         self.clock.offset_ms
+    }
+
+    /// The minimum issue time of a new certificate, in Unix seconds. It is in the future only after the time was set back.
+    pub fn issue_floor_s(&self) -> u64 {
+        self.clock.issue_floor_s
+    }
+
+    /// Raises the issue floor above `reached_ms`, an earlier value of the cluster's time, if `now_ms` is behind it.
+    pub(super) fn raise_issue_floor(&mut self, reached_ms: u64, now_ms: u64) {
+        if self.feature_level >= ISSUE_FLOOR && reached_ms > now_ms {
+            self.clock.issue_floor_s = self.clock.issue_floor_s.max(reached_ms / 1_000 + 1);
+        }
+    }
+
+    /// The highest time in the audit log, in Unix milliseconds. It reveals steps back from below [`ISSUE_FLOOR`].
+    pub(super) fn latest_audit_ms(&self) -> u64 {
+        self.audit
+            .values()
+            .map(|record| record.time_ms)
+            .max()
+            .unwrap_or(0)
     }
 
     /// The controllers whose clocks were last reported as wrong, sorted.
@@ -103,17 +129,22 @@ impl State {
                 vm.instance_ms = vm.created_ms;
             }
         });
-        // A rejoined host's certificate keeps its issue date, so the host's removal time must not move past that date.
+        // A rejoined host's certificate keeps its issue date, so a removal time that is the cutoff must not move past that date.
         let rejoined = self
             .removed_hosts
             .iter()
-            .filter(|(name, _)| self.hosts.contains_key(*name));
+            .filter(|(name, removed)| removed.issued_until_s == 0 && self.hosts.contains_key(*name));
         let rejoined: Vec<_> = rejoined
             .filter(|(_, removed)| new(removed.removed_ms) > removed.removed_ms)
             .map(|(name, removed)| (name.clone(), removed.clone()))
             .collect();
         self.visit_times(|time_ms| *time_ms = new(*time_ms));
         self.removed_hosts.extend(rejoined);
+        if self.feature_level >= ISSUE_FLOOR {
+            // Renew the digest, which includes the moved times.
+            let revocations = self.revocations().clone();
+            self.set_revocations(revocations);
+        }
         if self.ceph.permit.is_some() {
             self.ceph.revision += 1;
         }
@@ -188,6 +219,12 @@ impl State {
         times.extend(self.users.values_mut().map(|user| &mut user.created_ms));
         times.extend(self.tokens.values_mut().map(|token| &mut token.created_ms));
         times.extend(self.join_tokens.values_mut().map(|token| &mut token.created_ms));
+        if self.feature_level >= ISSUE_FLOOR {
+            // These are compared with the creation times of join tokens.
+            let entries = self.revocations.entries.iter_mut();
+            let controllers = entries.filter(|entry| entry.subject.starts_with(CONTROLLER));
+            times.extend(controllers.map(|entry| &mut entry.revoked_ms));
+        }
         times.into_iter().for_each(visit);
     }
 }
@@ -200,6 +237,7 @@ impl Tx<'_> {
             let to_ms = self.now_ms.saturating_add_signed(step_ms);
             self.keep_first_backups_due();
             self.state.move_times(self.now_ms, to_ms);
+            self.state.raise_issue_floor(self.now_ms, to_ms);
             (self.now_ms, self.state.clock.offset_ms) = (to_ms, set.offset_ms);
             let message = format!(
                 "the cluster's time was {} the clocks of most controllers and was corrected; delays keep their length",
@@ -228,17 +266,34 @@ impl Tx<'_> {
     }
 
     /// Adjusts a backup to this cluster's clock, so that none of its timestamps lies in the future.
-    pub(super) fn adjust_times_of(&self, backup: &mut State) {
+    pub(super) fn adjust_times_of(&mut self, backup: &mut State) {
         if self.state.feature_level < CLUSTER_TIME {
             return;
         }
         let newest_ms = backup.newest_ms();
+        let reached_ms = newest_ms.max(backup.latest_audit_ms());
         if newest_ms > self.now_ms {
             backup.move_times(newest_ms, self.now_ms);
         }
         let set_back_ms = backup.clock.set_back_ms.max(self.state.clock.set_back_ms);
+        self.state.raise_issue_floor(reached_ms, self.now_ms);
+        let issue_floor_s = backup.issue_floor_s().max(self.state.issue_floor_s());
         backup.clock.clone_from(&self.state.clock);
-        backup.clock.set_back_ms = set_back_ms;
+        (backup.clock.set_back_ms, backup.clock.issue_floor_s) = (set_back_ms, issue_floor_s);
+    }
+
+    /// The cutoff for a revocation of the certificates issued until `until_s`, in Unix seconds. Call
+    /// [`Tx::pass_cutoff`] once the revocation is stored.
+    pub(super) fn cutoff_s(&self, until_s: u64) -> u64 {
+        until_s.max(self.state.issue_floor_s())
+    }
+
+    /// Raises the issue floor above the cutoff of a new revocation, unless the cluster's time has passed the floor.
+    pub(super) fn pass_cutoff(&mut self) {
+        let floor_s = self.state.issue_floor_s();
+        if floor_s != 0 && floor_s >= self.now_ms / 1_000 {
+            self.state.clock.issue_floor_s = floor_s.saturating_add(1);
+        }
     }
 
     /// The monotonic time for ids that this command generates, in ms.

@@ -10,7 +10,7 @@ use drover_proto::{ApiError, Code, text};
 use super::{Applied, Tx, reason};
 use crate::fields::invalid;
 use crate::hosts::has_pool;
-use crate::levels::HOST_DATA;
+use crate::levels::{HOST_DATA, ISSUE_FLOOR};
 use crate::limits::REMOVED_HOSTS_MAX;
 use crate::reasons::with_code;
 use crate::state::dependents::{check_host_unused, check_host_without_runs};
@@ -63,14 +63,17 @@ impl Tx<'_> {
         Ok(answer)
     }
 
-    /// Revokes the host's current certificate, and its certificates and join tokens that were issued before now.
+    /// Revokes the host's certificates and join tokens that were issued before now.
     fn revoke_host(&mut self, name: &str) {
-        let spec = self.state.host(name).and_then(|host| host.spec.as_ref());
+        // Spare the current second, so that the host can get a new certificate at once.
+        let cutoff_s = self.cutoff_s((self.now_ms / 1_000).saturating_sub(1));
+        let has_cutoff = self.state.feature_level >= ISSUE_FLOOR;
         let record = RemovedHost {
             name: name.to_owned(),
             removed_ms: self.now_ms,
-            certificate_issued_s: spec.map_or(0, |spec| spec.certificate_issued_s),
+            issued_until_s: if has_cutoff { cutoff_s } else { 0 },
         };
+        self.pass_cutoff();
         let removed = &mut self.state.removed_hosts;
         removed.insert(name.to_owned(), record);
         if removed.len() > REMOVED_HOSTS_MAX {

@@ -50,6 +50,8 @@ impl Tx<'_> {
     ) -> Applied {
         if level > self.state.feature_level {
             self.state.feature_level = level;
+            let reached_ms = self.state.latest_audit_ms();
+            self.state.raise_issue_floor(reached_ms, self.now_ms);
             if self.state.lineage.formed_ms == 0 && level >= RECOVERY {
                 self.state.lineage.formed_ms = self.now_ms;
             }

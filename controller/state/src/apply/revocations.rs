@@ -42,7 +42,7 @@ impl State {
         self.awaited_controllers().any(|awaited| awaited.name == name)
     }
 
-    fn set_revocations(&mut self, mut revocations: Revocations) {
+    pub(super) fn set_revocations(&mut self, mut revocations: Revocations) {
         revocations.daemon_revision = 0;
         let encoded = revocations.of_daemons().encode_to_vec();
         if !encoded.is_empty() {
@@ -111,6 +111,7 @@ impl Tx<'_> {
         insert(&mut list, entry, self.now_ms.saturating_sub(REVOCATION_KEPT_MS))?;
         self.check_nobody_locked_out(&list, subject)?;
         self.state.set_revocations(list);
+        self.pass_cutoff();
         let what = match subject.as_str() {
             REPLACED_CAS => "the replaced CAs".to_owned(),
             _ if asked.owner.is_empty() => format!("the certificates of {subject}"),
@@ -153,7 +154,7 @@ impl Tx<'_> {
         }
         Ok(issued_s
             .map_or(u64::MAX, |issued_s| issued_s - 1)
-            .min(self.now_ms / 1_000))
+            .min(self.cutoff_s(self.now_ms / 1_000)))
     }
 
     /// Checks that the CA that remains trusted is the controllers' issuing CA, and that all hosts use it.
@@ -200,6 +201,7 @@ impl Tx<'_> {
                 u64::MAX,
             )?;
             self.state.set_revocations(list);
+            self.pass_cutoff();
             self.state.leaving_controllers.remove(name);
             let mut message = format!("controller {name} has left, and its certificates are revoked");
             if self.state.authority.is_some() {
@@ -252,7 +254,7 @@ impl Tx<'_> {
     fn revocation(&self, subject: String) -> Revocation {
         Revocation {
             subject,
-            issued_until_s: self.now_ms / 1_000,
+            issued_until_s: self.cutoff_s(self.now_ms / 1_000),
             revoked_ms: self.now_ms,
             revoked_by: self.caller.to_owned(),
             owner: String::new(),

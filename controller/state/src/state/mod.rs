@@ -269,7 +269,7 @@ impl State {
         &self.controllers
     }
 
-    /// When a host of this name was last removed, Unix milliseconds. Certificates that were issued before are refused.
+    /// When a host of this name was last removed, Unix milliseconds.
     pub fn removed_ms(&self, host: &str) -> Option<u64> {
         self.removed_hosts.get(host).map(|removed| removed.removed_ms)
     }
@@ -282,7 +282,10 @@ impl State {
     /// When the removal of `host` revoked its certificate of `issued_s`, in Unix milliseconds; `None` if it did not.
     pub fn host_certificate_revoked_ms(&self, host: &str, issued_s: u64) -> Option<u64> {
         let removed = self.removed_hosts.get(host)?;
-        let is_revoked = issued_s < removed.removed_ms / 1_000 || issued_s == removed.certificate_issued_s;
+        let is_revoked = match removed.issued_until_s {
+            0 => issued_s < removed.removed_ms / 1_000,
+            until_s => issued_s <= until_s,
+        };
         is_revoked.then_some(removed.removed_ms)
     }
 

@@ -7,7 +7,7 @@ use drover_proto::v1::{
     ReportVmRequest, RestartPolicy, RestoreClusterRequest, SetClock, VmSpec, VmState,
 };
 use drover_state::State;
-use drover_state::levels::{CLUSTER_TIME, FEATURE_LEVEL};
+use drover_state::levels::CLUSTER_TIME;
 
 const DAY_MS: u64 = 86_400_000;
 const START_MS: u64 = 1_000 * DAY_MS;
@@ -204,28 +204,4 @@ fn clock_correction_does_not_revoke_a_rejoined_hosts_certificate() {
     let before = c.state.removed_ms("host3").unwrap();
     set_clock(&mut c, 1);
     assert_eq!(c.state.removed_ms("host3"), Some(before));
-}
-
-#[test]
-fn removal_revokes_the_hosts_certificate_when_the_clock_goes_back() {
-    for (days_before, days_after) in [(-1, -1), (0, -1)] {
-        let mut c = cluster();
-        c.ok(Kind::RaiseFeatureLevel(RaiseFeatureLevel {
-            level: FEATURE_LEVEL,
-        }));
-        let mut spec = host_spec("host1");
-        let issued_s = now_ms(&c) / 1_000 - 60;
-        spec.certificate_issued_s = issued_s;
-        c.ok(Kind::RegisterHost(spec));
-        set_clock(&mut c, days_before);
-        assert!(!c.state.is_host_certificate_revoked("host1", issued_s));
-        c.ok(Kind::RemoveHost(drover_proto::v1::RemoveHostRequest {
-            name: "host1".into(),
-            ..Default::default()
-        }));
-        set_clock(&mut c, days_after);
-        assert!(c.state.removed_ms("host1") < Some(issued_s * 1_000));
-        assert!(c.state.is_host_certificate_revoked("host1", issued_s));
-        assert!(!c.state.is_host_certificate_revoked("host1", now_ms(&c) / 1_000));
-    }
 }
