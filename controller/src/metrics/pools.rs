@@ -25,7 +25,7 @@ pub(super) const FIGURES: [Figure; 3] = [
 /// The aggregated host reports for one pool.
 #[derive(Debug, Default)]
 pub(super) struct PoolSpace {
-    /// Size and free space in bytes, from the host that reports the least free space. `None` if no host can use the pool.
+    /// Size and free space in bytes, from the host that reports the least free space. `None` if no host knows them.
     space: Option<(u64, u64)>,
     unusable_hosts: u64,
 }
@@ -39,7 +39,8 @@ impl PoolSpace {
         }
         let space = (status.size_bytes, status.free_bytes);
         let has_less = self.space.is_none_or(|(_, free)| space.1 < free);
-        if has_less {
+        // Hosts report the size 0 for a Ceph pool whose space they do not know.
+        if has_less && status.size_bytes > 0 {
             self.space = Some(space);
         }
     }
@@ -57,6 +58,7 @@ mod tests {
             problem: "not mounted".to_owned(),
             ..PoolStatus::default()
         });
+        pool.add(&PoolStatus::default());
         assert_eq!(values(&pool), [None, None, Some(1)]);
         for free_bytes in [70, 40, 50] {
             pool.add(&PoolStatus {
