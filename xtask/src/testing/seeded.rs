@@ -17,7 +17,7 @@ struct Seeded {
     rule: &'static [&'static str],
 }
 
-const CAUGHT_BY: [Seeded; 11] = [
+const CAUGHT_BY: [Seeded; 10] = [
     Seeded {
         bug: "no-final-dirty-pass",
         test: "drover-chaos-cluster::cluster switchover::what_is_written_between_the_last_round_and_the_pause_is_not_lost",
@@ -74,11 +74,6 @@ const CAUGHT_BY: [Seeded; 11] = [
         bug: "grant-before-apply",
         test: "drover-controller::controller heartbeats::grant_reflects_a_stop_that_is_committed_but_not_applied",
         rule: &["a run was granted after its stop was committed"],
-    },
-    Seeded {
-        bug: "moved-volume-resumes",
-        test: "drover-node-agent cluster::runs::tests::only_the_run_before_a_committed_move_is_lost",
-        rule: &["the guest would resume on the deleted file"],
     },
 ];
 

@@ -67,6 +67,18 @@ impl State {
         }
     }
 
+    /// Gives the hosts that were removed below [`ISSUE_FLOOR`] a cutoff that does not move with the cluster's time.
+    pub(super) fn fix_host_cutoffs(&mut self) {
+        let earlier = self
+            .removed_hosts
+            .values()
+            .filter(|removed| removed.issued_until_s == 0);
+        for mut removed in earlier.cloned().collect::<Vec<_>>() {
+            removed.issued_until_s = (removed.removed_ms / 1_000).saturating_sub(1);
+            self.removed_hosts.insert(removed.name.clone(), removed);
+        }
+    }
+
     /// The highest time in the audit log, in Unix milliseconds. It reveals steps back from below [`ISSUE_FLOOR`].
     pub(super) fn latest_audit_ms(&self) -> u64 {
         self.audit
@@ -269,6 +281,9 @@ impl Tx<'_> {
     pub(super) fn adjust_times_of(&mut self, backup: &mut State) {
         if self.state.feature_level < CLUSTER_TIME {
             return;
+        }
+        if self.state.feature_level >= ISSUE_FLOOR {
+            backup.fix_host_cutoffs();
         }
         let newest_ms = backup.newest_ms();
         let reached_ms = newest_ms.max(backup.latest_audit_ms());

@@ -52,6 +52,9 @@ impl Tx<'_> {
             self.state.feature_level = level;
             let reached_ms = self.state.latest_audit_ms();
             self.state.raise_issue_floor(reached_ms, self.now_ms);
+            if level >= crate::levels::ISSUE_FLOOR {
+                self.state.fix_host_cutoffs();
+            }
             if self.state.lineage.formed_ms == 0 && level >= RECOVERY {
                 self.state.lineage.formed_ms = self.now_ms;
             }

@@ -267,6 +267,18 @@ fn host_removal_holds_if_the_clock_steps_back_before_or_after_it() {
 }
 
 #[test]
+fn host_removal_at_a_released_level_holds_after_the_upgrade_and_a_step_back() {
+    let mut c = cluster_at(ISSUE_FLOOR - 1);
+    let issued_s = issue(&c);
+    c.now_ms += 60_000;
+    remove_host(&mut c, "host1");
+    raise_level(&mut c, ISSUE_FLOOR);
+    set_clock(&mut c, -STEP_MS);
+    assert!(c.state.is_host_certificate_revoked("host1", issued_s));
+    assert!(!c.state.is_host_certificate_revoked("host1", issue(&c)));
+}
+
+#[test]
 fn revocation_ends_at_the_current_time_once_the_clock_has_caught_up() {
     let mut c = cluster_at(ISSUE_FLOOR);
     set_clock(&mut c, -STEP_MS);
