@@ -291,6 +291,9 @@ pub const POOL_STALLS: u32 = 4;
 /// Revocations of certificates and join tokens hold across steps of the cluster's time. See [`crate::State::issue_floor_s`].
 pub const ISSUE_FLOOR: u32 = 4;
 
+/// After a cluster restore, a paused run does not resume if any host's report shows that one of its volumes has moved away.
+pub const UNHEARD_MOVES: u32 = 4;
+
 /// The level that a controller needs to apply the command: the highest of its kind, its fields and their values.
 pub fn level_of(kind: &Kind) -> u32 {
     let of_values = match kind {

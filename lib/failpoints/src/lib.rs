@@ -10,7 +10,7 @@
 //! `DROVER_SEEDED_BUG=<name>` enables one seeded bug; `cargo xtask test seeded-bugs` expects each to be caught.
 
 /// All seeded bugs.
-pub const SEEDED_BUGS: [&str; 48] = [
+pub const SEEDED_BUGS: [&str; 49] = [
     "no-final-dirty-pass",
     "resume-before-commit",
     "resume-on-lost-reply",
@@ -39,6 +39,7 @@ pub const SEEDED_BUGS: [&str; 48] = [
     "first-off-counts",
     "move-survives-start",
     "move-keeps-original",
+    "moved-volume-resumes",
     "removal-ignores-data",
     "slow-syncs-depose-leader",
     "stale-leader-stays-ready",

@@ -129,15 +129,15 @@ pub async fn report(context: &Context, pools: &[String]) -> HostRuns {
                 ..VolumeIdentity::default()
             });
     }
-    for pool in on_ceph {
+    for pool in &on_ceph {
         add_absences(&mut volumes, pool);
     }
     let mut runs = HostRuns {
         snapshot_copies,
         ..runs(context)
     };
-    runs.vms.retain(|run| !has_lost_volume(run, &volumes));
     ask_whether_running(context, &mut runs.vms).await;
+    runs.vms.retain(|run| !has_lost_volume(run, &volumes, &on_ceph));
     let (found, mut bytes) = (volumes.len(), runs.encoded_len());
     volumes.retain(|volume| {
         // Add 4 bytes for the protobuf tag and length.
@@ -237,7 +237,7 @@ fn run_of(id: &VmmId, desired: &HostDesired) -> VmRun {
 
 /// Whether the pools show that the file of one of the run's volumes is gone, because the volume was deleted or moved. The lost
 /// controllers removed a file only after they had given the run up. If the guest resumed, its writes would be lost.
-fn has_lost_volume(run: &VmRun, found: &[PoolVolume]) -> bool {
+fn has_lost_volume(run: &VmRun, found: &[PoolVolume], ceph_pools: &[&str]) -> bool {
     // Skip unfinished restores and incoming migrations, whose files may not exist yet.
     let is_settled = |desired: &&VmDesired| {
         desired.restore.is_none() && (run.started_by_migration.is_empty() || desired.role() == VmRole::Run)
@@ -252,12 +252,18 @@ fn has_lost_volume(run: &VmRun, found: &[PoolVolume]) -> bool {
         let mut disks = desired.spec.iter().flat_map(|spec| &spec.disks);
         disks.any(|disk| disk.volume == volume.name && disk.detach_revision == 0)
     };
+    // A mere gap in a listing must not end a guest that runs.
+    let ceph_pools = if run.running == Some(true) {
+        &[]
+    } else {
+        ceph_pools
+    };
     let mut volumes = desired.volumes.iter();
-    volumes.any(|volume| volume.initialized && is_attached(volume) && lacks_file(volume, found))
+    volumes.any(|volume| volume.initialized && is_attached(volume) && lacks_file(volume, found, ceph_pools))
 }
 
-/// Whether the volume's folder was listed without its file.
-fn lacks_file(volume: &Volume, found: &[PoolVolume]) -> bool {
+/// Whether the volume's folder was listed without its file. The listed `ceph_pools` have no empty folders.
+fn lacks_file(volume: &Volume, found: &[PoolVolume], ceph_pools: &[&str]) -> bool {
     let mut folders = found.iter().filter(|folder| folder.name == volume.name);
     if drover_failpoints::seeded_bug("moved-volume-resumes")
         && folders
@@ -266,14 +272,13 @@ fn lacks_file(volume: &Volume, found: &[PoolVolume]) -> bool {
     {
         return false;
     }
-    folders
-        .find(|folder| folder.pool == volume.pool)
-        .is_some_and(|folder| {
-            folder
-                .files
-                .iter()
-                .all(|file| file.content_id != volume.content_id)
-        })
+    match folders.find(|folder| folder.pool == volume.pool) {
+        Some(folder) => folder
+            .files
+            .iter()
+            .all(|file| file.content_id != volume.content_id),
+        None => ceph_pools.contains(&volume.pool.as_str()),
+    }
 }
 
 #[cfg(test)]
@@ -372,7 +377,7 @@ mod tests {
                 files: contents.iter().map(file).collect(),
                 ..PoolVolume::default()
             };
-            has_lost_volume(&run, &[folder])
+            has_lost_volume(&run, &[folder], &[])
         };
         assert!(is_lost(&[], |_, _| {}));
         assert!(is_lost(&[8], |_, _| {}), "it was created again");
@@ -433,17 +438,29 @@ mod tests {
             vec![folder("a", 1)],
             vec![folder("a", 1), folder("b", 1)],
         ] {
-            assert!(!has_lost_volume(&run_with_data(1), &found), "{found:?}");
+            assert!(!has_lost_volume(&run_with_data(1), &found, &[]), "{found:?}");
         }
+    }
+
+    #[test]
+    fn paused_run_is_lost_if_its_listed_ceph_pool_lacks_the_image() {
+        assert!(has_lost_volume(&run_with_data(1), &[], &["a"]));
+        assert!(!has_lost_volume(&run_with_data(1), &[folder("a", 1)], &["a"]));
+        assert!(!has_lost_volume(&run_with_data(1), &[], &["b"]));
+        let running = VmRun {
+            running: Some(true),
+            ..run_with_data(1)
+        };
+        assert!(!has_lost_volume(&running, &[], &["a"]));
     }
 
     #[test]
     fn only_the_run_before_a_committed_move_is_lost() {
         let moved = [folder("a", 0), folder("b", 1)];
         assert!(
-            has_lost_volume(&run_with_data(1), &moved),
+            has_lost_volume(&run_with_data(1), &moved, &[]),
             "the guest would resume on the deleted file"
         );
-        assert!(!has_lost_volume(&run_with_data(2), &moved));
+        assert!(!has_lost_volume(&run_with_data(2), &moved, &[]));
     }
 }

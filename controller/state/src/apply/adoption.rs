@@ -308,6 +308,7 @@ impl Tx<'_> {
             let is_older = |volume: &&Volume| {
                 let known = self.state.volume(&volume.name);
                 known.is_some_and(|known| known.writer_generation > volume.writer_generation)
+                    || self.state.has_missed_move(volume)
             };
             let older = desired.volumes.iter().filter(is_older);
             let older: BTreeSet<String> = older.map(|volume| volume.name.clone()).collect();
@@ -456,7 +457,7 @@ impl Tx<'_> {
         self.vm_mut(name).last_migration.clone_from(&reported.id);
     }
 
-    /// Adopts the volumes of the VM's reported run, except those that have had a later writer.
+    /// Adopts the volumes of the VM's reported run, except those that have had a later writer or have moved since.
     fn adopt_volumes(&mut self, vm: &str, reported: &[Volume]) {
         let mut written = BTreeSet::new();
         let is_valid = |volume: &&Volume| is_name(&volume.name) && volume.writer_generation <= EPOCH_MAX;
@@ -470,6 +471,7 @@ impl Tx<'_> {
             };
             match self.state.volume(&volume.name) {
                 Some(known) if known.writer_generation > volume.writer_generation => continue,
+                Some(_) if self.state.has_missed_move(volume) => continue,
                 Some(known) => {
                     let is_same = known.content_id == volume.content_id;
                     adopted.initialized |= is_same && known.initialized;

@@ -13,9 +13,9 @@ use drover_proto::v1::{
 };
 
 use super::Tx;
-use super::conflicts::is_unconfirmed;
+use super::conflicts::{has_not_resumed, is_unconfirmed};
 use crate::fields;
-use crate::levels::VOLUME_IDENTITIES;
+use crate::levels::{UNHEARD_MOVES, VOLUME_IDENTITIES};
 use crate::limits::{EPOCH_MAX, RESTORE_GAP, VOLUMES_MAX};
 use crate::state::{State, snapshot_number, spec_of};
 use crate::storage::local_pools::is_local;
@@ -162,6 +162,15 @@ impl State {
         found.files.is_empty() && known.is_some_and(|known| known.pool == found.pool)
     }
 
+    /// Whether the copy that a reported run was making has replaced the run's file. The run never heard of the commit.
+    pub(super) fn has_missed_move(&self, reported: &Volume) -> bool {
+        let (known, moving) = (self.volume(&reported.name), reported.moving.as_ref());
+        self.feature_level >= UNHEARD_MOVES
+            && known.zip(moving).is_some_and(|(known, moving)| {
+                known.content_id == moving.content_id && known.content_id != reported.content_id
+            })
+    }
+
     /// Compares a reported folder with its volume's record. `left` is the result of [`State::left_folders`].
     fn finding(&self, found: &PoolVolume, left: &BTreeSet<String>) -> Option<Finding> {
         let backup = self.restored_backup.as_ref()?;
@@ -201,7 +210,14 @@ impl State {
                 ..of_file(file, known)
             };
             let is_named = fields::name("pool", &found.pool).is_ok();
-            return (has_moved && is_named && may_replace()).then(|| Finding::Changed(Box::new(volume)));
+            // A paused run may not have heard of the move that removed its file.
+            let is_paused = |vm: &Vm| !is_reported(vm) || has_not_resumed(vm);
+            let is_unheard = self.feature_level >= UNHEARD_MOVES
+                && known.initialized
+                && left.contains(&found.name)
+                && self.vms_with_volume(&known.name).all(is_paused);
+            return (has_moved && is_named && (is_unheard || may_replace()))
+                .then(|| Finding::Changed(Box::new(volume)));
         }
         // A volume deleted with `--keep-data` leaves its file next to the file of a new volume of the same name.
         let is_successor =
@@ -239,7 +255,7 @@ impl Tx<'_> {
         if (self.state.next_snapshot..CREATION_IDS_MIN).contains(&runs.last_snapshot) {
             self.state.next_snapshot = runs.last_snapshot + RESTORE_GAP;
         }
-        let mut written = BTreeSet::new();
+        let mut outdated = BTreeSet::new();
         let mut left = self.state.left_folders(runs);
         // Folders with files come first, so that a volume that has moved is not taken for deleted.
         let (empty, filled): (Vec<_>, Vec<_>) = runs.volumes.iter().partition(|found| found.files.is_empty());
@@ -249,8 +265,12 @@ impl Tx<'_> {
                     left.remove(&found.name);
                     let (name, generation) = (volume.name.clone(), volume.writer_generation);
                     let before = self.adopt_file(*volume, found);
-                    if before.is_some_and(|before| before.writer_generation < generation) {
-                        written.insert(name);
+                    let notes_moves = self.state.feature_level >= UNHEARD_MOVES;
+                    let is_outdated = |before: Volume| {
+                        before.writer_generation < generation || notes_moves && before.pool != found.pool
+                    };
+                    if before.is_some_and(is_outdated) {
+                        outdated.insert(name);
                     }
                 }
                 Some(Finding::Deleted) => {
@@ -260,7 +280,7 @@ impl Tx<'_> {
                 None => {}
             }
         }
-        self.supersede_users(&written, "");
+        self.supersede_users(&outdated, "");
         for copy in &runs.snapshot_copies {
             if let Some(number) = self.state.moved_snapshot(copy) {
                 let snapshot = self.snapshot_mut(number);

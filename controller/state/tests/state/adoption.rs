@@ -943,6 +943,45 @@ fn unfinished_volume_move_of_a_migration_is_not_adopted() {
 }
 
 #[test]
+fn paused_run_is_held_if_another_host_reports_that_its_volume_has_moved() {
+    let mut lost = with_one();
+    lost.ok(Kind::RegisterHost(with_both_pools("host1")));
+    let backup = lost.state.clone();
+    let copy = begin_move(&mut lost, "db", "fast");
+    let original = folder(&lost.state, "db");
+    let emptied = PoolVolume {
+        files: Vec::new(),
+        ..original.clone()
+    };
+    let unwritten = PoolVolume {
+        pool: "fast".into(),
+        files: vec![PoolFile {
+            content_id: copy,
+            ..original.files[0].clone()
+        }],
+        writer_generation: 0,
+        ..original.clone()
+    };
+    for (old_folder, is_moved) in [(emptied, true), (original, false)] {
+        for is_run_first in [true, false] {
+            let mut c = restored(&backup, &lost);
+            if is_run_first {
+                c.ok(report_of("host1", &lost.state));
+            }
+            report_pool(&mut c, "host2", vec![old_folder.clone(), unwritten.clone()]);
+            recover(&mut c, &HOSTS[usize::from(is_run_first)..], &lost);
+            assert_eq!(content(&c.state, "db").0 == copy, is_moved, "{is_run_first}");
+            assert_eq!(users(&c, "db"), ["one"]);
+            if is_moved {
+                is_held(&c, "one");
+            } else {
+                is_on(&c, "one", "host1", 1);
+            }
+        }
+    }
+}
+
+#[test]
 fn volume_of_adopted_starting_vm_is_uninitialized_until_vm_runs() {
     let mut lost = cluster();
     let backup = lost.state.clone();
