@@ -13,7 +13,7 @@ use drover_proto::v1::{Event, Vm, VmState};
 use drover_state::State;
 
 use super::guests::check_is_off;
-use super::health::{Quorum, sync_time};
+use super::health::{Quorum, commit_sync_time, sync_time};
 use super::room::{is_highly_available, spec_of};
 use super::witnesses::Witnessing;
 use super::{Memory, SAMPLE_INTERVAL};
@@ -54,6 +54,8 @@ struct Sample {
     /// The leader is handing over, which renews no leases for as long as an election takes.
     hand_over: bool,
     hosts: Vec<&'static str>,
+    /// Hosts that are down while commits are slow. Their grants wait for the entry that brings them back.
+    returning: Vec<String>,
     /// Hosts with a broken part.
     defective: Vec<&'static str>,
     sync_time: Duration,
@@ -78,6 +80,8 @@ pub struct Outages {
     boots: BTreeMap<String, String>,
     /// Hosts with an order to switch them off, and when that order ended.
     switch_offs: BTreeMap<String, Duration>,
+    /// The hosts that the newest state calls down.
+    down: Vec<String>,
     /// The hosts that the newest state calls unreachable.
     unreachable: BTreeSet<String>,
     witnessing: Witnessing,
@@ -140,6 +144,10 @@ impl Outages {
             quorum: is_broken || (!is_led && may_elect),
             hand_over: hands_over && may_elect,
             hosts: hosts.map(|server| server.name).collect(),
+            returning: match commit_sync_time() >= SAMPLE_INTERVAL {
+                true => self.down.clone(),
+                false => Vec::new(),
+            },
             defective: defective.map(|server| server.name).collect(),
             sync_time,
         });
@@ -177,12 +185,11 @@ impl Outages {
         REACTION_TIME + syncs.max().unwrap_or_default() * SYNCS_PER_REACTION
     }
 
-    /// Whether `host` could not renew its lease for nearly its length, until `delay` ago or later. `hang` is the period in
-    /// which the guest's own VMM took no grants.
-    fn explain(&self, host: &str, delay: Duration, hang: &[std::ops::Range<Duration>]) -> bool {
+    /// Whether `host` could not renew its lease for nearly its length, until `delay` ago or later. The samples in which one
+    /// guest `got_no_grant` count too.
+    fn explain(&self, host: &str, delay: Duration, got_no_grant: impl Fn(&Sample) -> bool) -> bool {
         let is_out = |sample: &&Sample| {
-            let hangs = hang.iter().any(|hang| hang.contains(&sample.at));
-            sample.quorum || sample.hand_over || sample.hosts.contains(&host) || hangs
+            sample.quorum || sample.hand_over || sample.hosts.contains(&host) || got_no_grant(sample)
         };
         self.leases.iter().any(|lease| {
             let samples = self.last(*lease + SAMPLE_INTERVAL * 3 + delay).filter(is_out);
@@ -204,7 +211,7 @@ impl Outages {
             .filter(|sample| !sample.quorum)
             .map(|_| SAMPLE_INTERVAL)
             .sum();
-        if healthy > delay || !self.explain(host, delay, &[]) {
+        if healthy > delay || !self.explain(host, delay, |_| false) {
             violation(
                 RULE,
                 format!("{host} {how} without an outage of nearly a lease; it has worked for {healthy:?}"),
@@ -217,7 +224,7 @@ impl Outages {
     /// The entry that ends the state may have to wait for the one that begins it.
     pub fn check_unreachable_hosts(&self) {
         for host in &self.unreachable {
-            if !self.explain(host, self.reaction_time() * 2, &[]) {
+            if !self.explain(host, self.reaction_time() * 2, |_| false) {
                 violation(
                     RULE,
                     format!("{host} is unreachable without an outage of nearly a lease"),
@@ -246,8 +253,12 @@ impl Outages {
             .extend(Some(Duration::from_millis(state.settings().lease_ms)).filter(|lease| !lease.is_zero()));
         self.witnessing.follow(state);
         let were_unreachable = std::mem::take(&mut self.unreachable);
+        self.down.clear();
         for host in state.hosts() {
             let Some(spec) = &host.spec else { continue };
+            if !state.host_is_up(&spec.name) {
+                self.down.push(spec.name.clone());
+            }
             if host.unreachable.is_some() {
                 self.unreachable.insert(spec.name.clone());
                 if !were_unreachable.contains(&spec.name) {
@@ -321,7 +332,12 @@ impl Memory {
             if must_run && !known.contains(&run) {
                 self.outages.witnessing.check_freeze(vmm);
             }
-            if must_run && !self.outages.explain(&host, delay, &vmm.hangs) {
+            // A lease counts from its heartbeat, so a late first grant is short. Slow syncs do not excuse a lasting freeze.
+            let got_no_grant = |sample: &Sample| {
+                vmm.hangs.iter().any(|hang| hang.contains(&sample.at))
+                    || (!known.contains(&run) && sample.returning.contains(&host))
+            };
+            if must_run && !self.outages.explain(&host, delay, got_no_grant) {
                 violation(
                     RULE,
                     format!("{} {what} on {host} without an outage of nearly a lease", vmm.vm),

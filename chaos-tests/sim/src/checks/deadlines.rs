@@ -132,6 +132,13 @@ fn writes_unfenced(state: &State, vm: &Vm) -> bool {
     })
 }
 
+fn writes_to_lost_pool(state: &State, vm: &Vm) -> bool {
+    let mut writer = vm.clone();
+    let disks = &mut writer.spec.get_or_insert_default().disks;
+    disks.retain(|disk| !disk.read_only);
+    Defect::LostPool.affects(state, &writer)
+}
+
 fn has_reason(vm: &Vm, code: Code) -> bool {
     vm.reason
         .as_ref()
@@ -293,14 +300,16 @@ impl Scene<'_> {
     /// Whether the VMM hangs, and so cannot migrate, while its VM only reads from the lost pool. An evacuation never restarts
     /// such a VM, so its agent has to kill the VMM.
     fn hangs_as_reader(&self, vm: &Vm) -> bool {
-        let mut writer = vm.clone();
-        writer
-            .spec
-            .get_or_insert_default()
-            .disks
-            .retain(|disk| !disk.read_only);
         let hangs = |vmm: &Observed| vmm.hangs.iter().any(|hang| hang.contains(&kernel::now()));
-        self.vmm_of(vm).is_some_and(hangs) && !Defect::LostPool.affects(self.state, &writer)
+        self.vmm_of(vm).is_some_and(hangs) && !writes_to_lost_pool(self.state, vm)
+    }
+
+    /// Whether the guest only reads from the lost pool, keeps running, and its user is told that it cannot migrate.
+    fn is_stranded_reader(&self, vm: &Vm) -> bool {
+        let runs = vm.state() == VmState::Running && self.vmm_of(vm).is_some_and(|vmm| vmm.runs);
+        runs && has_reason(vm, Code::PoolLost)
+            && !writes_to_lost_pool(self.state, vm)
+            && !self.hangs_as_reader(vm)
     }
 
     /// Whether a hung or suspended VMM on `host` keeps the VM's next run from its disks.
@@ -408,6 +417,7 @@ impl Scene<'_> {
     fn is_met(&self, vm: &Vm, trouble: Trouble) -> bool {
         match trouble {
             Trouble::HungVmm if !is_highly_available(vm) && has_reason(vm, Code::VmmUnresponsive) => true,
+            Trouble::LostPool if self.is_stranded_reader(vm) => true,
             // The guest decides how long its migration takes.
             Trouble::LostUplink if !vm.migration.is_empty() || has_reason(vm, Code::NetworkLost) => true,
             _ => self.trouble_of(vm) != Some(trouble) && self.vmm_of(vm).is_some_and(|vmm| vmm.runs),

@@ -51,6 +51,19 @@ pub fn sync_time() -> Duration {
         .unwrap_or_default()
 }
 
+/// The longest sync that every entry has to wait for: the leader's, or that of the slowest controller in the fastest majority.
+pub fn commit_sync_time() -> Duration {
+    let controllers = cluster().controllers();
+    let mut times: Vec<_> = controllers.iter().map(|one| one.disk.sync_time()).collect();
+    times.sort_unstable();
+    let of_leader = cluster().leader().map(|(leader, _)| leader.disk.sync_time());
+    times
+        .get(times.len() / 2)
+        .copied()
+        .max(of_leader)
+        .unwrap_or_default()
+}
+
 impl Quorum {
     pub fn now() -> Self {
         let (controllers, all) = (cluster().controllers(), cluster().controller_machines());
