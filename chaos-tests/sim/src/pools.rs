@@ -14,7 +14,9 @@ use crate::shape::has_ceph;
 pub const DEFAULT: &str = "default";
 /// The pool of a run with Ceph. A managed pool gets this name because [`DEFAULT`] exists.
 pub const CEPH: &str = "ceph";
-const SHARED: [&str; 2] = [DEFAULT, "fast"];
+/// The second shared pool.
+pub const FAST: &str = "fast";
+const SHARED: [&str; 2] = [DEFAULT, FAST];
 /// The kind of a host's second local pool.
 pub const SECOND_KIND: &str = "nvme";
 

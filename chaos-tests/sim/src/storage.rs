@@ -361,6 +361,18 @@ impl Disk {
                 .is_some_and(|last| *last != guest)
     }
 
+    /// The content's name, if this VMM may write to it although a move has removed its file.
+    pub fn moved_away(&self) -> Option<&str> {
+        let is_removed = self.writable && self.file.is_some() && self.bytes().is_err();
+        let was_copied = || {
+            storage()
+                .copies
+                .values()
+                .any(|(original, _)| *original == self.key)
+        };
+        (is_removed && was_copied()).then_some(self.key.as_str())
+    }
+
     /// Releases its lock.
     pub fn release(&self) {
         if let Some(holders) = storage().locks.get_mut(&self.key) {

@@ -15,7 +15,7 @@ const CEPH_SEEDS: &[&str] = &["--ceph", "--seeds", "120"];
 const EARLY_HOST_DOWN: &[&str] = &["down-means-expired", "heard-host-is-spared", "harm-has-a-cause"];
 
 /// The seeded bugs that the simulator must find, and the rules that they break.
-pub const FOUND_BY: [(&str, &[&str]); 38] = [
+pub const FOUND_BY: [(&str, &[&str]); 39] = [
     (
         "no-grace-after-mass-loss",
         &["no-needless-restart", "harm-has-a-cause"],
@@ -58,6 +58,7 @@ pub const FOUND_BY: [(&str, &[&str]); 38] = [
     ),
     ("move-survives-start", &["no-write-lost"]),
     ("move-keeps-original", &["hosts-can-be-retired"]),
+    ("moved-volume-resumes", &["no-write-lost"]),
     ("removal-ignores-data", &["hosts-can-be-retired"]),
     ("slow-syncs-depose-leader", &["harm-has-a-cause"]),
     ("stale-leader-stays-ready", &["ready-means-current"]),

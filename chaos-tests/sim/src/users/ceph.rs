@@ -91,7 +91,7 @@ pub async fn set_up() {
     let is_found = until(SET_UP_TIMEOUT, || cluster().look(is_ready) == Some(true)).await;
     require(is_found, "the hosts' pools and daemons");
     require(
-        steps::create_vm_in_pool("vm1", "d1", pools::CEPH).await,
+        steps::create_vm_in_pool("vm1", "", "d1", pools::CEPH).await,
         "the first VM",
     );
 }

@@ -29,6 +29,7 @@ use self::commands::{
 };
 pub use self::hold::hold_level;
 pub use self::operations::list_operations;
+pub use self::procedures::{restore, take_backup};
 pub use self::retirement::retire_host;
 pub use self::shutdown::end_shutdowns;
 pub use self::unreachable::rescue_hosts;

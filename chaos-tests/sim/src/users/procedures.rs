@@ -247,7 +247,8 @@ async fn relocate() {
     moved.set_joining(false);
 }
 
-async fn take_backup() -> Vec<u8> {
+/// The state in a new backup of the cluster.
+pub async fn take_backup() -> Vec<u8> {
     let answer = insist(
         "GetBackup",
         |_| Request::new(v1::GetBackupRequest::default()),
@@ -261,7 +262,7 @@ async fn take_backup() -> Vec<u8> {
 }
 
 /// All controllers are lost. New ones get their addresses and the backup; some old ones power up again.
-async fn restore(backup: &[u8]) {
+pub async fn restore(backup: &[u8]) {
     let closed = OPEN.write().await;
     LOSSES.fetch_add(1, Ordering::Relaxed);
     timeline::fault("lost controllers", "all controllers are lost");

@@ -24,8 +24,8 @@ pub async fn create_pinned_vm(vm: &str, host: &str, restart: RestartPolicy) -> b
     create_vm(vm, host, restart, Vec::new()).await
 }
 
-/// Creates a volume in `pool`, and starts a small VM with it that can fail over.
-pub async fn create_vm_in_pool(vm: &str, volume: &str, pool: &str) -> bool {
+/// Creates a volume in `pool`, and starts a small, highly available VM with it. An empty `host` does not pin the VM.
+pub async fn create_vm_in_pool(vm: &str, host: &str, volume: &str, pool: &str) -> bool {
     let request = |request_id| v1::CreateVolumeRequest {
         request_id,
         volume: Some(v1::Volume {
@@ -39,7 +39,7 @@ pub async fn create_vm_in_pool(vm: &str, volume: &str, pool: &str) -> bool {
         volume: volume.to_owned(),
         ..Default::default()
     };
-    ask("CreateVolume", request).await && create_vm(vm, "", RestartPolicy::OnFailure, vec![disk]).await
+    ask("CreateVolume", request).await && create_vm(vm, host, RestartPolicy::OnFailure, vec![disk]).await
 }
 
 async fn create_vm(vm: &str, host: &str, restart: RestartPolicy, disks: Vec<v1::VmDisk>) -> bool {

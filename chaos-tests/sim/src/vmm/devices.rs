@@ -156,6 +156,11 @@ impl Devices {
         self.disks().any(|disk| disk.is_overwritten(guest))
     }
 
+    /// A writable content whose file a move has removed.
+    pub fn moved_away(&self) -> Option<&str> {
+        self.disks().find_map(Disk::moved_away)
+    }
+
     /// Locks the disks, unless they are locked. After an error some may be locked.
     pub fn acquire(&mut self, guest: u64) -> Result<(), ApiError> {
         if std::mem::replace(&mut self.acquired, true) {

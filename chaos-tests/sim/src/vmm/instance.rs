@@ -463,6 +463,12 @@ impl Core {
         if let Err(fault) = self.devices.acquire(guest.id) {
             return self.fail(fault, Cause::Lost);
         }
+        if let Some(content) = self.devices.moved_away() {
+            violation(
+                "no-write-lost",
+                format!("{name} resumes on the deleted {content}"),
+            );
+        }
         self.is_outdated |= !fates::resume(guest, self.number);
         self.has_stale_disk |= is_stale;
         self.has_run = true;
