@@ -5,7 +5,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use drover_proto::v1::{MigrationPhase, RestartPolicy, VmState};
+use drover_proto::v1::{RestartPolicy, VmState};
 use drover_state::State;
 use drover_state::fencing::POWER_CUT_DELAY_MS;
 use drover_state::limits::LEASE_WITHOUT_WITNESSES_MS_MIN;
@@ -278,13 +278,14 @@ pub(super) async fn start_in_move(fault: Fault) {
 /// The controllers commit the move of a running VM's volume, and are lost before its host has heard of that.
 pub(super) async fn restore_after_unheard_move(fault: Fault) {
     const VOLUME: &str = "d9";
-    /// The host learns the target's address in this time, and needs no further answer to propose the commit.
-    const CONNECT_TIME: Duration = Duration::from_millis(100);
+    /// Shorter than the time from the guest's pause to the commit.
+    const LOOK_INTERVAL: Duration = Duration::from_micros(500);
     let controllers = cluster().controller_machines();
     let mut servers = cluster().servers.clone();
     servers.retain(|server| !controllers.contains(&server.machine));
     let has_shared_pools = pools::all().any(|pool| pool == pools::FAST);
-    let Some(server) = random::take(&mut servers).filter(|_| has_shared_pools) else {
+    // The first host gets the job of removing the old file.
+    let Some(server) = servers.pop().filter(|_| has_shared_pools) else {
         return;
     };
     if !steps::create_vm_in_pool(OWN_VM, server.name, VOLUME, pools::DEFAULT).await
@@ -293,14 +294,16 @@ pub(super) async fn restore_after_unheard_move(fault: Fault) {
         return;
     }
     let backup = users::take_backup().await;
-    let is_copying = |state: &State| {
-        let migration = state.vm(OWN_VM).and_then(|vm| state.migration(&vm.migration));
-        migration.is_some_and(|migration| migration.phase() == MigrationPhase::PreCopy)
-    };
-    if !steps::move_volume(VOLUME, pools::FAST).await || !until(STEP_TIME, || holds(is_copying)).await {
+    if !steps::move_volume(VOLUME, pools::FAST).await {
         return;
     }
-    sleep(CONNECT_TIME).await;
+    let end = kernel::now() + STEP_TIME;
+    while vmm::observe().iter().any(|vmm| vmm.vm == OWN_VM && vmm.runs) {
+        if kernel::now() >= end {
+            return;
+        }
+        sleep(LOOK_INTERVAL).await;
+    }
     fault.begin(&format!("{} gets no answers while {VOLUME} moves", server.name));
     let cut = impair(&controllers, &[server.machine], Effect::Cut);
     let has_moved = |state: &State| {
@@ -311,7 +314,7 @@ pub(super) async fn restore_after_unheard_move(fault: Fault) {
     until(WAIT_TIME, || holds(has_moved)).await;
     // Another host may remove the old file meanwhile.
     sleep(random::millis(0, 9_000)).await;
-    kernel::after(CONNECT_TIME, move || drop(cut));
+    kernel::after(LOOK_INTERVAL, move || drop(cut));
     users::restore(&backup).await;
 }
 
