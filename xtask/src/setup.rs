@@ -71,7 +71,7 @@ const TO_TEST: [Package; 7] = [
 ];
 
 /// Without these some tests of the other tiers are skipped.
-const TO_TEST_ALL: [Package; 13] = [
+const TO_TEST_ALL: [Package; 15] = [
     DPKG_DEV,
     RESTIC,
     ["rclone", "rclone", "rclone"],
@@ -85,6 +85,8 @@ const TO_TEST_ALL: [Package; 13] = [
     ["mtools", "", ""],
     ["xorriso", "", ""],
     ["spin", "", ""],
+    ["systemd", "", ""],
+    ["procps", "procps-ng", "procps-ng"],
 ];
 
 /// An emulated host boots the first of these that apt knows: Debian's and Ubuntu's. On a fresh machine it knows none before its

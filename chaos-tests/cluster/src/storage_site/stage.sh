@@ -2,7 +2,7 @@
 # usage: stage.sh FOLDER CACHE XTASK
 #
 # The programs are large, so all machines share one copy, and they are taken out of the packages.
-# So the packages are made again only when something else in them changes.
+# So the packages are made again only when their version, scripts or units change. No test reads their documents.
 set -eu
 folder=$1 cache=$2 xtask=$3
 here=$(realpath "$(dirname "$0")")
@@ -22,7 +22,7 @@ cp "$here/prepare.sh" "$here/ssh.sh" "$folder/installed/"
 exec 9> "$cache/lock"
 flock 9
 cd "$here/../../../.."
-key=$(cat deploy/debian/* deploy/systemd/* xtask/src/dist.rs xtask/src/dist/* /var/lib/dpkg/status | sha256sum | cut -c -16)
+key=$(cat Cargo.toml deploy/debian/* deploy/systemd/* xtask/src/dist.rs xtask/src/dist/* /var/lib/dpkg/status | sha256sum | cut -c -16)
 packages=$cache/packages-$key
 if [ ! -d "$packages" ]; then
   rm -rf "$cache"/packages-*
