@@ -13,7 +13,7 @@ use crate::Outcome;
 /// The share of the machine that a job needs, in ascending order.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Load {
-    /// A compiler or linter. It runs at the lowest priority, also beside [`Load::Alone`].
+    /// A compiler or linter. It runs at the lowest priority, also beside [`Load::Alone`] and a full load of [`Load::Light`].
     Background,
     /// A [`Load::Cluster`] whose recorded times show that it mostly waits.
     Waiting,

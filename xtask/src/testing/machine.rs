@@ -56,7 +56,13 @@ impl Machine {
         if load == Load::Waiting && self.running.iter().all(|claim| claim.load == Load::Processor) {
             return true;
         }
-        let counts = |other: Load| load != Load::Alone || other != Load::Background;
+        // Unit tests leave a third of the processors' time unused. A background job takes that, and does not delay them.
+        let counts = |other: Load| {
+            !matches!(
+                (load, other),
+                (Load::Alone | Load::Light, Load::Background) | (Load::Background, Load::Light)
+            )
+        };
         let others = self.running.iter().filter(|claim| counts(claim.load));
         let used: usize = others.map(|claim| self.units(claim.load)).sum();
         used + self.units(load) <= self.units(Load::Alone)
@@ -109,6 +115,17 @@ mod tests {
         assert_eq!(claims.map(|claim| claim.is_some()), [true, true, false]);
         machine.release(claims[0].unwrap());
         assert!(machine.claim(Load::Processor, None).is_some());
+    }
+
+    #[test]
+    fn a_background_job_takes_no_room_from_unit_tests_but_keeps_its_share_beside_emulators() {
+        for (load, count) in [(Load::Light, 4), (Load::Processor, 1)] {
+            let mut machine = two_processors();
+            let background = machine.claim(Load::Background, None).unwrap();
+            assert_eq!(std::iter::from_fn(|| machine.claim(load, None)).count(), count);
+            machine.release(background);
+            assert!(machine.claim(Load::Background, None).is_some(), "{load:?}");
+        }
     }
 
     #[test]

@@ -19,8 +19,6 @@ pub enum Tier {
     Ci,
     /// In CI as far as its time allows.
     Rotating,
-    /// In `--due` and `--all`. A new suite becomes [`Tier::Rotating`] once it has passed, and fits into the rotation.
-    Trial,
     /// A long random search, which only `--all` includes.
     Search,
 }
@@ -142,6 +140,13 @@ pub const SUITES: &[Suite] = &[
             cluster!("tour::a_vm_tours_three_hosts", Guest),
         ]),
     },
+    // Before `unit`, so that its compilers run beside those tests.
+    Suite {
+        name: "lint",
+        tier: Tier::Ci,
+        minutes: 12,
+        content: Content::Jobs(checks::lint),
+    },
     Suite {
         name: "unit",
         tier: Tier::Default,
@@ -183,12 +188,6 @@ pub const SUITES: &[Suite] = &[
             cluster!("bad_input::"),
             cluster!("harness::"),
         ]),
-    },
-    Suite {
-        name: "lint",
-        tier: Tier::Ci,
-        minutes: 12,
-        content: Content::Jobs(checks::lint),
     },
     Suite {
         name: "seeded-bugs",
@@ -350,44 +349,44 @@ pub const SUITES: &[Suite] = &[
     },
     Suite {
         name: "ceph-quick-start",
-        tier: Tier::Trial,
-        minutes: 6,
+        tier: Tier::Rotating,
+        minutes: 5,
         content: Content::Tests(&[cluster!("hosted_ceph::quick_start::", Guest).timeout_minutes(16)]),
     },
     Suite {
         name: "ceph-gate",
-        tier: Tier::Trial,
-        minutes: 5,
+        tier: Tier::Rotating,
+        minutes: 6,
         content: Content::Tests(&[cluster!("hosted_ceph::gate::", Guest).timeout_minutes(16)]),
     },
     Suite {
         name: "ceph-foreign",
-        tier: Tier::Trial,
-        minutes: 4,
+        tier: Tier::Rotating,
+        minutes: 3,
         content: Content::Tests(&[cluster!("hosted_ceph::foreign::", Guest).timeout_minutes(16)]),
     },
     Suite {
         name: "ceph-disks",
-        tier: Tier::Trial,
-        minutes: 6,
+        tier: Tier::Rotating,
+        minutes: 4,
         content: Content::Tests(&[cluster!("hosted_ceph::disks::", Guest).timeout_minutes(16)]),
     },
     Suite {
         name: "ceph-outages",
-        tier: Tier::Trial,
-        minutes: 6,
+        tier: Tier::Rotating,
+        minutes: 5,
         content: Content::Tests(&[cluster!("hosted_ceph::outages::", Guest).timeout_minutes(16)]),
     },
     Suite {
         name: "ceph-hosts",
-        tier: Tier::Trial,
+        tier: Tier::Rotating,
         minutes: 6,
         content: Content::Tests(&[cluster!("hosted_ceph::hosts::", Guest).timeout_minutes(16)]),
     },
     Suite {
         name: "ceph-stalls",
         tier: Tier::Rotating,
-        minutes: 4,
+        minutes: 2,
         content: Content::Tests(&[cluster!("ceph_stalls::")]),
     },
     Suite {
@@ -606,7 +605,7 @@ pub const SUITES: &[Suite] = &[
     Suite {
         name: "simulation",
         tier: Tier::Search,
-        minutes: 25,
+        minutes: 30,
         content: Content::Jobs(simulated::jobs),
     },
     Suite {

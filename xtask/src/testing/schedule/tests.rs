@@ -20,6 +20,14 @@ const MEASURED: &[(&str, &[u64])] = &[
     ("backup-linux", &[194]),
     // The mean of its many short jobs.
     ("backup-stores", &[5; 55]),
+    ("ceph-disks", &[227]),
+    ("ceph-foreign", &[152]),
+    ("ceph-gate", &[344]),
+    ("ceph-hosts", &[352]),
+    ("ceph-outages", &[265]),
+    // With KVM it also types the commands for a VM, for which this allows two minutes.
+    ("ceph-quick-start", &[291 + 120]),
+    ("ceph-stalls", &[21, 67, 29, 77]),
     ("demo", &[176, 67]),
     ("dist", &[223]),
     ("emulated-core", &[149]),
@@ -43,7 +51,8 @@ const MEASURED: &[(&str, &[u64])] = &[
             11, 9, 8, 14, 15, 13, 29, 13, 11, 12, 11, 11, 11, 11, 12, 11, 11, 11, 23, 14, 11,
         ],
     ),
-    ("lint", &[441, 1, 272, 5, 1, 82, 1, 1, 3]),
+    // With its dependencies cached, clippy needs 441 s of a core. Beside the unit tests it gets two thirds of one.
+    ("lint", &[670, 1, 272, 5, 1, 82, 1, 1, 3]),
 ];
 
 /// Runs `requests` on two processors, and returns when each admitted suite ends.
