@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 
 use drover_vmm_config::served::{ACQUIRE, DiskName, HOLDS_WRITES};
 
-use super::shell::{TIMEOUT, await_state};
+use super::shell::{TIMEOUT, await_state, log};
 use crate::lab::Lab;
 use crate::served_disk::{call, connect, handshake, request};
 
@@ -22,6 +22,8 @@ const BLOCKS: u64 = (VOLUME_MIB << 20) / BLOCK_BYTES as u64;
 /// The longest read that the disk process accepts.
 const READ_BYTES: usize = 1 << 20;
 const WRITE_INTERVAL: Duration = Duration::from_millis(200);
+/// Longer waits are logged, so that they can be compared with Ceph's log.
+const LOGGED_STALL: Duration = Duration::from_millis(700);
 const DATA_DIR: &str = "/var/lib/drover/agent";
 const READ: (u16, u16) = (0, 0);
 const WRITE: (u16, u16) = (1, 0);
@@ -212,6 +214,9 @@ fn write(
             answer => answer?,
         }
         let waited = asked.elapsed();
+        if waited > LOGGED_STALL {
+            log(&format!("a write to {disk} has waited {waited:.1?}"));
+        }
         {
             let progress = &mut lock(state).progress;
             progress.flushed += 1;
