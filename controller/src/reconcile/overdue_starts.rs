@@ -5,6 +5,10 @@
 //! copies disks of any size. Each leader counts the time from when it first saw the start.
 //!
 //! While a start waits for Ceph, its VM says so, and the time begins again afterwards.
+//!
+//! A start can also wait although its host's check of the pool passes. Then either some placement groups stall, or only this
+//! host cannot reach an OSD. The leader cannot tell which, so at the deadline the VM tries another host if there is one, and
+//! never fails.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -14,7 +18,7 @@ use drover_proto::v1::command::Kind;
 use drover_proto::v1::{CancelStart, NoteStrandedVm, Vm};
 use drover_proto::{ApiError, Code};
 use drover_state::levels::{HOST_PROBLEMS, POOL_STALLS};
-use drover_state::start_queue::start_obstacle;
+use drover_state::start_queue::{fits_healthy_host, stalled_start_reason, start_obstacle};
 use drover_state::{State, awaits_first_report, epoch_of, host_of};
 
 use super::{Clock, Reconciler, starts};
@@ -27,8 +31,8 @@ const DOUBLINGS_MAX: usize = 3;
 
 pub(super) struct OverdueStarts {
     memory: Arc<LeaderMemory>,
-    /// When each start was first seen, by VM and epoch.
-    seen: BTreeMap<(String, u64), Instant>,
+    /// When each start's time began, and whether its agent has reported it as stalled since then, by VM and epoch.
+    seen: BTreeMap<(String, u64), (Instant, bool)>,
 }
 
 impl OverdueStarts {
@@ -67,30 +71,45 @@ impl Reconciler for OverdueStarts {
             .filter(|vm| awaits_first_report(vm) && is_responsive(host_of(vm)))
         {
             let Some(spec) = &vm.spec else { continue };
-            let start = (spec.name.clone(), epoch_of(vm));
-            let stall = stalls.reason(state, vm, Some(host_of(vm)));
-            let since = before
-                .get(&start)
-                .filter(|_| stall.is_none())
-                .copied()
-                .unwrap_or(now.instant);
+            let (host, start) = (host_of(vm), (spec.name.clone(), epoch_of(vm)));
+            let pool_stall = stalls.reason(state, vm, Some(host));
+            let is_stalled = state.feature_level() >= POOL_STALLS
+                && self
+                    .memory
+                    .leases
+                    .is_start_stalled(host, &spec.name, epoch_of(vm));
+            let since = match before.get(&start) {
+                Some(&(since, was_stalled)) if pool_stall.is_none() && was_stalled == is_stalled => since,
+                _ => now.instant,
+            };
             if vm.restore.is_none() {
-                self.seen.insert(start, since);
+                self.seen.insert(start, (since, is_stalled));
             }
             let deadline = deadline(state, vm);
-            let overdue = (now.instant.saturating_duration_since(since) >= deadline).then(|| {
-                format!(
-                    "the VM was not running after {} s; see the log of the host's agent",
-                    deadline.as_secs()
-                )
-            });
-            if let Some(message) = start_obstacle(state, vm, &is_responsive).or(overdue) {
-                commands.push(Kind::CancelStart(CancelStart {
+            let is_overdue = now.instant.saturating_duration_since(since) >= deadline;
+            let seconds = deadline.as_secs();
+            let is_alternative = |other: &str| {
+                other != host && is_responsive(other) && stalls.reason(state, vm, Some(other)).is_none()
+            };
+            let cancel = |message: String, stalled: bool| {
+                Kind::CancelStart(CancelStart {
                     vm: spec.name.clone(),
                     epoch: epoch_of(vm),
                     message,
-                }));
+                    stalled,
+                })
+            };
+            if let Some(message) = start_obstacle(state, vm, &is_responsive) {
+                commands.push(cancel(message, false));
+            } else if is_overdue && !is_stalled {
+                let message =
+                    format!("the VM was not running after {seconds} s; see the log of the host's agent");
+                commands.push(cancel(message, false));
+            } else if is_overdue && fits_healthy_host(state, vm, &is_alternative) {
+                let message = format!("Ceph did not answer for {seconds} s, so the VM tries another host");
+                commands.push(cancel(message, true));
             } else if state.feature_level() >= POOL_STALLS {
+                let stall = pool_stall.or_else(|| is_stalled.then(|| stalled_start_reason(state, vm)));
                 commands.extend(note_stall(vm, stall));
             }
         }
@@ -120,7 +139,7 @@ fn deadline(state: &State, vm: &Vm) -> Duration {
 
 #[cfg(test)]
 mod tests {
-    use drover_proto::v1::{CreateVm, CreateVolume, PoolStatus, RaiseFeatureLevel, VmDisk, Volume};
+    use drover_proto::v1::{CreateVm, CreateVolume, PoolStatus, RaiseFeatureLevel, VmDisk, VmRef, Volume};
 
     use super::*;
     use crate::reconcile::placement;
@@ -179,6 +198,62 @@ mod tests {
             task.begin(1);
             assert_eq!(seconds_until_command(&mut task, &state, 0..999), deadline);
         }
+    }
+
+    /// Lets host1 report the start of `a` as stalled, while its check of the pool passes.
+    fn report_stalled_start(state: &mut State, memory: &Arc<LeaderMemory>) -> OverdueStarts {
+        let start = VmRef {
+            vm: "a".into(),
+            epoch: epoch_of(state.vm("a").unwrap()),
+            ..VmRef::default()
+        };
+        memory.leases.note_stalled_starts(1, "host1", &[start]);
+        let mut task = OverdueStarts::new(memory.clone());
+        for kind in task.plan(state, now()) {
+            apply(state, kind);
+        }
+        task
+    }
+
+    fn after(seconds: u64) -> Clock {
+        Clock {
+            instant: Instant::now() + Duration::from_secs(seconds),
+            unix_ms: 0,
+        }
+    }
+
+    #[test]
+    fn a_stalled_start_says_so_and_waits_if_no_other_host_fits() {
+        let (mut state, memory) = (starting_on_ceph(), memory());
+        let mut task = report_stalled_start(&mut state, &memory);
+        let why = state.vm("a").unwrap().reason.clone().unwrap();
+        assert_eq!(why.code, "pool_stalled");
+        assert!(why.message.contains("pool ceph1"), "{why:?}");
+        assert_eq!(seconds_until_command(&mut task, &state, 0..500), None);
+
+        memory.leases.note_stalled_starts(1, "host1", &[]);
+        for kind in task.plan(&state, after(500)) {
+            apply(&mut state, kind);
+        }
+        assert_eq!(state.vm("a").unwrap().reason, None);
+        assert_eq!(seconds_until_command(&mut task, &state, 500..619), None);
+        assert_eq!(task.plan(&state, after(620)).len(), 1);
+    }
+
+    #[test]
+    fn a_stalled_start_tries_another_host_at_the_deadline() {
+        let (mut state, memory) = (starting_on_ceph(), memory());
+        let mut other = state.host("host2").unwrap().spec.clone().unwrap();
+        other.pools.push("ceph1".into());
+        other.device_model = 11;
+        apply(&mut state, Kind::RegisterHost(other));
+        let mut task = report_stalled_start(&mut state, &memory);
+        assert!(task.plan(&state, after(60)).is_empty());
+        let commands = task.plan(&state, after(120));
+        assert!(
+            matches!(commands.as_slice(), [Kind::CancelStart(cancel)] if cancel.stalled),
+            "{commands:?}"
+        );
     }
 
     #[test]

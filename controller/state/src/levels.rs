@@ -285,7 +285,7 @@ pub const BACKUP_HEALTH: u32 = 4;
 /// Drains wait for Ceph, and Drover manages a Ceph on its hosts.
 pub const CEPH_ON_HOSTS: u32 = 4;
 
-/// A VM whose start waits for Ceph has the reason `pool_stalled`.
+/// A VM whose start waits for Ceph has the reason `pool_stalled`, and may try another host without failing.
 pub const POOL_STALLS: u32 = 4;
 
 /// Revocations of certificates and join tokens hold across steps of the cluster's time. See [`crate::State::issue_floor_s`].

@@ -22,6 +22,7 @@ use super::runs;
 use crate::context::Context;
 use crate::host::background::in_place;
 use crate::host::systemd_watchdog;
+use crate::storage::stalls::stalled_starts;
 use crate::supervisor::events::Event;
 use crate::util::clock::boottime_ns;
 use crate::util::error_logger::ErrorLogger;
@@ -55,6 +56,7 @@ pub async fn heartbeat(context: Arc<Context>) {
                 let settings = *context.settings.borrow();
                 systemd_watchdog::note_attempt(settings.map_or(0, |settings| settings.heartbeat_ms));
                 request.pools = context.storage.pool_statuses();
+                request.stalled_starts = stalled_starts(&context);
                 request.problem = context.problem.borrow().clone();
                 request.keeper = context.keeper.known.borrow().report.clone();
             },

@@ -1,13 +1,15 @@
 //! Waits for a Ceph that does not answer. A call that has timed out fails with `pool_stalled`, and can be repeated.
 
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use drover_proto::v1::PoolStatus;
+use drover_proto::v1::{PoolStatus, VmRef};
 use drover_proto::{ApiError, Code};
 use tokio::time::sleep;
 
 use super::volumes::not_desired;
+use crate::context::Context;
+use crate::vmm::handle::VmmHandle;
 
 /// The value of `PoolStatus.kind` for Ceph pools.
 pub(super) const CEPH_KIND: &str = "ceph";
@@ -55,33 +57,63 @@ pub(crate) fn may_wait(fault: &ApiError, statuses: &[PoolStatus], pool: &str) ->
             .any(|status| status.name == pool && is_offered(status))
 }
 
-/// Repeats `attempt` while it fails with `pool_stalled`; fails with `vm_stopped` once `cancelled` is set.
-pub(crate) async fn wait_out<T, F>(cancelled: &AtomicBool, attempt: impl Fn() -> F) -> Result<T, ApiError>
+/// Repeats `attempt` while it fails with `pool_stalled`, and marks the VMM as stalled meanwhile. Fails with `vm_stopped` once
+/// the start is cancelled.
+pub(crate) async fn wait_out<T, F>(vmm: &VmmHandle, attempt: impl Fn() -> F) -> Result<T, ApiError>
 where
     F: Future<Output = Result<T, ApiError>>,
 {
-    loop {
+    let outcome = loop {
         match attempt().await {
             Err(fault) if fault.code == Code::PoolStalled => tracing::info!("a start waits: {fault}"),
-            ended => return ended,
+            ended => break ended,
         }
+        vmm.stalled.store(true, Ordering::SeqCst);
         sleep(RETRY_INTERVAL).await;
-        if cancelled.load(Ordering::SeqCst) {
-            return Err(not_desired());
+        if vmm.cancelled.load(Ordering::SeqCst) {
+            break Err(not_desired());
         }
-    }
+    };
+    vmm.stalled.store(false, Ordering::SeqCst);
+    outcome
+}
+
+/// The starts that wait in [`wait_out`]. A pool's status does not reveal them all, because its check reads only one object.
+pub(crate) fn stalled_starts(context: &Context) -> Vec<VmRef> {
+    let vmms = context.lock_vmms();
+    vmms.values()
+        .filter(|vmm| vmm.id.migration().is_none() && vmm.stalled.load(Ordering::SeqCst))
+        .map(|vmm| VmRef {
+            vm: vmm.id.vm.clone(),
+            epoch: vmm.id.epoch,
+            ..VmRef::default()
+        })
+        .collect()
 }
 
 #[cfg(test)]
 mod tests {
-    use std::cell::Cell;
+    use std::cell::{Cell, RefCell};
     use std::future::ready;
+    use std::path::PathBuf;
+    use std::sync::Arc;
 
     use super::*;
+    use crate::tests_support::idle_agent;
+    use crate::vmm::id::VmmId;
+    use crate::vmm::processes::linux::link_to;
+
+    /// A VMM that is about to boot epoch 7 of `vm1`.
+    fn starting_vmm() -> Arc<VmmHandle> {
+        let folder = PathBuf::from("unused");
+        let link = link_to(&folder, None);
+        VmmHandle::with_confirmation(VmmId::start("vm1", 7), folder, link, true)
+    }
 
     /// The outcome if the first 100 attempts fail with `code`.
     async fn outcome(code: Code, is_cancelled: bool) -> Result<(), Code> {
-        let (attempts, cancelled) = (Cell::new(0), AtomicBool::new(is_cancelled));
+        let (attempts, vmm) = (Cell::new(0), starting_vmm());
+        vmm.cancelled.store(is_cancelled, Ordering::SeqCst);
         let attempt = || {
             attempts.set(attempts.get() + 1);
             ready(
@@ -90,7 +122,7 @@ mod tests {
                     .ok_or_else(|| ApiError::new(code, "failed")),
             )
         };
-        wait_out(&cancelled, attempt).await.map_err(|fault| fault.code)
+        wait_out(&vmm, attempt).await.map_err(|fault| fault.code)
     }
 
     #[tokio::test(start_paused = true)]
@@ -98,6 +130,29 @@ mod tests {
         assert_eq!(outcome(Code::PoolStalled, false).await, Ok(()));
         assert_eq!(outcome(Code::PoolStalled, true).await, Err(Code::VmStopped));
         assert_eq!(outcome(Code::DiskUnusable, false).await, Err(Code::DiskUnusable));
+    }
+
+    #[tokio::test]
+    async fn a_start_is_reported_only_while_it_waits_for_ceph() {
+        let (context, _files) = idle_agent().await;
+        let vmm = starting_vmm();
+        context.lock_vmms().insert(vmm.id.clone(), vmm.clone());
+        let reports = RefCell::new(Vec::new());
+        let attempt = || {
+            reports.borrow_mut().push(stalled_starts(&context));
+            ready(match reports.borrow().len() {
+                1 => Err(ApiError::new(Code::PoolStalled, "failed")),
+                _ => Ok(()),
+            })
+        };
+        wait_out(&vmm, attempt).await.unwrap();
+        let start = VmRef {
+            vm: "vm1".into(),
+            epoch: 7,
+            ..VmRef::default()
+        };
+        assert_eq!(reports.into_inner(), [Vec::new(), vec![start]]);
+        assert!(stalled_starts(&context).is_empty());
     }
 
     #[test]

@@ -51,6 +51,8 @@ pub struct VmmHandle {
     pub lease_revision: watch::Sender<u64>,
     /// The VMM is no longer desired: do not start it.
     pub cancelled: AtomicBool,
+    /// Whether the start waits for Ceph.
+    pub(crate) stalled: AtomicBool,
     /// The process has exited.
     pub exited: AtomicBool,
     /// Held while the VM's state is reported, so that reports arrive in order.
@@ -96,6 +98,7 @@ impl VmmHandle {
             epoch_confirmed: watch::Sender::new(epoch_confirmed),
             lease_revision: watch::Sender::new(0),
             cancelled: AtomicBool::new(false),
+            stalled: AtomicBool::new(false),
             exited: AtomicBool::new(false),
             reporting: Mutex::new(()),
             grant_noted: OnceCell::new(),

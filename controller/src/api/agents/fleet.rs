@@ -218,7 +218,9 @@ async fn heartbeat(call: Call, mut request: HeartbeatRequest) -> Result<Heartbea
     let second_ips = request.links.as_ref().map(|_| call.api.consensus.second_ips());
     call.api.memory.host_links.note(host, request.links.take());
     let lease_ms_max = note_contact(&call, host);
-    call.api.memory.leases.note_pools(call.term, host, &request.pools);
+    let leases = &call.api.memory.leases;
+    leases.note_pools(call.term, host, &request.pools);
+    leases.note_stalled_starts(call.term, host, &request.stalled_starts);
     let terms_number = request.keeper.as_ref().map_or(0, |keeper| keeper.terms_number);
     let witnesses = &call.api.memory.witnesses;
     witnesses.note_report(host, request.keeper.take(), Instant::now());
@@ -277,11 +279,7 @@ async fn heartbeat(call: Call, mut request: HeartbeatRequest) -> Result<Heartbea
                 view.grants()
             },
             terms: terms.filter(|terms| terms.number != terms_number).cloned(),
-            shared_stalls: call
-                .api
-                .memory
-                .leases
-                .shared_stalls(&request.pools, Instant::now()),
+            shared_stalls: leases.shared_stalls(&request.pools, Instant::now()),
             survey: with_keeper.and_then(|_| witnesses.survey()),
             revision: view.revision(),
             base_revision: view.base_revision(),

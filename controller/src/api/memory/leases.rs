@@ -21,12 +21,14 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
-use drover_proto::v1::PoolStatus;
-use drover_state::limits::HOSTS_MAX;
+use drover_proto::v1::{PoolStatus, VmRef};
+use drover_state::limits::{HOSTS_MAX, NAME_BYTES_MAX};
 use parking_lot::{Mutex, MutexGuard};
 
 /// Maximum number of pools kept from a host's report. Agents have no more than this.
 const POOLS_MAX: usize = 64;
+/// Maximum number of stalled starts kept from a host's report. A host boots 16 VMs at once; the rest is room for restores.
+const STALLED_STARTS_MAX: usize = 256;
 /// Age up to which a host's pool status shows that Ceph answers. It is the longest heartbeat interval.
 const POOLS_AGE_MAX: Duration = Duration::from_secs(15);
 /// Time that each registration adds to a wave of joins. It covers the host's TLS handshakes with all controllers and witnesses.
@@ -82,6 +84,8 @@ struct Lease {
     expiring_runs: bool,
     /// The host's pools, as of its last heartbeat.
     pools: Vec<PoolStatus>,
+    /// The starts that wait for Ceph, as of the host's last heartbeat.
+    stalled_starts: Vec<VmRef>,
 }
 
 impl Leases {
@@ -138,6 +142,24 @@ impl Leases {
             .hosts
             .get(host)
             .map_or_else(Vec::new, |lease| lease.pools.clone())
+    }
+
+    /// Stores the starts that wait for Ceph, from the host's latest heartbeat.
+    pub(crate) fn note_stalled_starts(&self, term: u64, host: &str, starts: &[VmRef]) {
+        let mut table = self.lock_for_term(term);
+        if let Some(lease) = table.as_mut().and_then(|table| table.hosts.get_mut(host)) {
+            let valid = starts.iter().filter(|start| start.vm.len() <= NAME_BYTES_MAX);
+            lease.stalled_starts = valid.take(STALLED_STARTS_MAX).cloned().collect();
+        }
+    }
+
+    /// Whether the host's last heartbeat reported that this start waits for Ceph.
+    pub(crate) fn is_start_stalled(&self, host: &str, vm: &str, epoch: u64) -> bool {
+        let table = self.table.lock();
+        table.hosts.get(host).is_some_and(|lease| {
+            let mut starts = lease.stalled_starts.iter();
+            starts.any(|start| start.vm == vm && start.epoch == epoch)
+        })
     }
 
     /// The names of the stalled `pools` for which Ceph answers no host.
@@ -424,6 +446,7 @@ impl Table {
                     going_down: false,
                     expiring_runs: false,
                     pools: Vec::new(),
+                    stalled_starts: Vec::new(),
                 },
             );
         }
@@ -556,6 +579,25 @@ mod tests {
             leases.shared_stalls(&ceph(true), start + 2 * POOLS_AGE_MAX),
             ["ceph1"]
         );
+    }
+
+    #[test]
+    fn stalled_starts_are_bounded_and_belong_to_their_host() {
+        let (leases, long_name) = (Leases::default(), "a".repeat(NAME_BYTES_MAX + 1));
+        let start = |vm: &str, epoch: u64| VmRef {
+            vm: vm.to_owned(),
+            epoch,
+            ..VmRef::default()
+        };
+        let mut starts = vec![start(&long_name, 1)];
+        starts.extend((1..=1_000).map(|epoch| start("a", epoch)));
+        leases.note(1, "host1", Instant::now());
+        leases.note(1, "host2", Instant::now());
+        leases.note_stalled_starts(1, "host1", &starts);
+        assert!(leases.is_start_stalled("host1", "a", 1));
+        assert!(!leases.is_start_stalled("host2", "a", 1));
+        assert!(!leases.is_start_stalled("host1", "a", 1_000));
+        assert!(!leases.is_start_stalled("host1", &long_name, 1));
     }
 
     #[test]

@@ -53,21 +53,27 @@ impl Tx<'_> {
             host_of(vm),
             cancel.message
         );
-        let why = self.stored(bounded(&reason(Code::StartTimeout, message)));
+        let code = match cancel.stalled {
+            true => Code::PoolStalled,
+            false => Code::StartTimeout,
+        };
+        let why = self.stored(bounded(&reason(code, message)));
         self.vm_event("vm.start_cancelled", name, &why);
         self.set_vm_state(name, VmState::Stopping, Some(why));
         Ok(self.vm_response(name, true))
     }
 
     /// Handles the agent's report that a stopping run has ended. After a cancelled start the VM tries each host once,
-    /// regardless of its restart policy, and then fails.
+    /// regardless of its restart policy, and then fails. A start that waited for Ceph never fails.
     pub(super) fn on_stop_confirmed(&mut self, name: &str) {
         let vm = self.vm_mut(name);
-        if !vm.desired_running || !has_reason(vm, Code::StartTimeout) {
+        let is_stalled = has_reason(vm, Code::PoolStalled);
+        let is_cancelled = is_stalled || has_reason(vm, Code::StartTimeout);
+        if !vm.desired_running || !is_cancelled {
             return self.finish_run(name, "its VMM has ended");
         }
         let why = vm.reason.clone().unwrap_or_default();
-        if self.note_failed_host(name) {
+        if self.note_failed_host(name) || is_stalled {
             self.finish_run(name, "its start was cancelled");
         } else {
             self.run_failed(name, why);

@@ -21,6 +21,7 @@ fn cancel(epoch: u64) -> Kind {
         vm: "a".into(),
         epoch,
         message: "overdue".into(),
+        stalled: false,
     })
 }
 
@@ -101,6 +102,22 @@ fn cancelled_start_waits_for_the_agent_and_tries_each_host_once() {
         (vm.state(), &*vm.reason.unwrap().code),
         (VmState::Failed, "start_timeout")
     );
+}
+
+#[test]
+fn stalled_start_alternates_between_hosts_without_failure_or_backoff() {
+    let mut c = starting(create("a"));
+    for next in ["a@host2", "a@host1", "a@host2", "a@host1"] {
+        c.ok(Kind::CancelStart(CancelStart {
+            vm: "a".into(),
+            epoch: c.epoch("a"),
+            message: "Ceph does not answer".into(),
+            stalled: true,
+        }));
+        c.report_run("a", VmState::Stopped);
+        assert_eq!((c.vm("a").state(), c.vm("a").restarts), (VmState::Pending, 0));
+        assert_eq!(c.serve_queue(&[]), [next]);
+    }
 }
 
 #[test]

@@ -399,6 +399,7 @@ fn resolve(state: &State, step: &Step) -> Kind {
             vm: VMS[vm].into(),
             epoch: skewed(epoch(vm), skew),
             message: "overdue".into(),
+            stalled: false,
         }),
         Step::ShutdownCluster => Kind::ShutdownCluster(Default::default()),
         Step::AdvanceShutdown => Kind::AdvanceShutdown(Default::default()),

@@ -60,13 +60,10 @@ pub(super) async fn start(
     let installed = installed(context, vmm).await?;
     if let Some(restore) = &desired.restore {
         vmm.epoch_confirmed.send_replace(false);
-        let folder = wait_out(&vmm.cancelled, || snapshots::fetch(context, vmm, restore)).await?;
+        let folder = wait_out(vmm, || snapshots::fetch(context, vmm, restore)).await?;
         config.restore = Some(Restore { folder });
         check_desired(vmm)?;
-        wait_out(&vmm.cancelled, || {
-            snapshots::restore_disks(context, vmm, desired, restore)
-        })
-        .await?;
+        wait_out(vmm, || snapshots::restore_disks(context, vmm, desired, restore)).await?;
     }
     let mut records = Vec::new();
     config.disks = disks(context, vmm, spec, desired, &mut records).await?;
@@ -328,7 +325,7 @@ async fn disks(
                     false => context.storage.volume_files(volume, id, writes).await,
                 }
             };
-            let (files, record) = with_record(wait_out(&vmm.cancelled, prepare), load, is_on_ceph).await?;
+            let (files, record) = with_record(wait_out(vmm, prepare), load, is_on_ceph).await?;
             if let Some(record) = record {
                 record.append_to(records, &files.content.to_string_lossy());
             }

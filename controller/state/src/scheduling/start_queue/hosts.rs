@@ -214,6 +214,11 @@ pub fn start_obstacle(state: &State, vm: &Vm, is_responsive: &dyn Fn(&str) -> bo
         .map(|why| why.message.clone());
     let obstacle = problem.or_else(|| Some(check_pools(state, spec_of(vm), host).err()?.message))?;
     // The start may still succeed, so cancel it only if a healthy host can take the VM.
+    fits_healthy_host(state, vm, is_responsive).then_some(obstacle)
+}
+
+/// Whether a healthy host among the `candidates` could take the VM if its start were cancelled.
+pub fn fits_healthy_host(state: &State, vm: &Vm, candidates: &dyn Fn(&str) -> bool) -> bool {
     let mut later = state.clone();
     for member in group_of(state, vm)
         .into_iter()
@@ -222,8 +227,7 @@ pub fn start_obstacle(state: &State, vm: &Vm, is_responsive: &dyn Fn(&str) -> bo
         put(&mut later, member, "", VmState::Pending);
     }
     let is_healthy =
-        |other: &str| is_responsive(other) && state.host(other).is_some_and(|other| other.problem.is_none());
+        |other: &str| candidates(other) && state.host(other).is_some_and(|other| other.problem.is_none());
     select_host_among(&later, spec_of(vm), start_purpose(state, vm), is_healthy)
-        .ok()?
-        .map(|_| obstacle)
+        .is_ok_and(|host| host.is_some())
 }

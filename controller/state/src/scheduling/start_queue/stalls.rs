@@ -34,14 +34,8 @@ impl Stalls {
 
     /// Why the VM's start waits on `host`, or with `None` on some host.
     pub fn reason(&self, state: &State, vm: &Vm, host: Option<&str>) -> Option<ApiError> {
-        let (name, pool) = (&spec_of(vm).name, self.pool(state, vm, host)?);
-        let message = format!("{name} waits for Ceph to answer for pool {pool}, and then starts by itself");
-        // Older controllers would store an unknown code as `internal`, and then disagree about whether the reason changes.
-        let code = match state.feature_level() >= POOL_STALLS {
-            true => Code::PoolStalled,
-            false => Code::PoolNotFound,
-        };
-        Some(ApiError::new(code, message))
+        let pool = self.pool(state, vm, host)?;
+        Some(waits_for_ceph(state, vm, Some(pool)))
     }
 
     /// Whether the VM may be placed on the host.
@@ -55,11 +49,34 @@ impl Stalls {
             .0
             .iter()
             .filter(|(_, hosts)| host.is_none_or(|host| hosts.contains(host)));
-        stalled.map(|(pool, _)| pool.as_str()).find(|pool| {
-            spec_of(vm)
-                .disks
-                .iter()
-                .any(|disk| is_in_pool(state, &disk.volume, pool))
-        })
+        stalled
+            .map(|(pool, _)| pool.as_str())
+            .find(|pool| uses_pool(state, vm, pool))
     }
+}
+
+/// The reason for a start that its agent reports as stalled. It names the VM's Ceph pool if there is only one.
+pub fn stalled_start_reason(state: &State, vm: &Vm) -> ApiError {
+    let mut pools = state.ceph_pools.keys().filter(|pool| uses_pool(state, vm, pool));
+    match (pools.next(), pools.next()) {
+        (Some(pool), None) => waits_for_ceph(state, vm, Some(pool.as_str())),
+        _ => waits_for_ceph(state, vm, None),
+    }
+}
+
+fn waits_for_ceph(state: &State, vm: &Vm, pool: Option<&str>) -> ApiError {
+    let name = &spec_of(vm).name;
+    let for_pool = pool.map_or_else(String::new, |pool| format!(" for pool {pool}"));
+    let message = format!("{name} waits for Ceph to answer{for_pool}, and then starts by itself");
+    // Older controllers would store an unknown code as `internal`, and then disagree about whether the reason changes.
+    let code = match state.feature_level() >= POOL_STALLS {
+        true => Code::PoolStalled,
+        false => Code::PoolNotFound,
+    };
+    ApiError::new(code, message)
+}
+
+fn uses_pool(state: &State, vm: &Vm, pool: &str) -> bool {
+    let mut disks = spec_of(vm).disks.iter();
+    disks.any(|disk| is_in_pool(state, &disk.volume, pool))
 }
