@@ -24,6 +24,9 @@ pub(super) const IDLE_INTERVAL: Duration = Duration::from_secs(15);
 /// The longest backoff for a silent Ceph that is not on the hosts, and how long an agent is avoided after a failure.
 const BACKOFF_MAX: Duration = Duration::from_secs(300);
 const ROUND_CALLS_MAX: usize = 3;
+/// Number of failed observations in a row after which users are told that Ceph does not answer. A single one may be due to a
+/// busy host, a lost agent or an election of the monitors.
+const OUTAGE_CALLS_MIN: u32 = 3;
 /// A round starts no retry after this time.
 const ROUND_TIME: Duration = Duration::from_secs(10);
 /// Maximum age of a reading on which a decision rests.
@@ -79,6 +82,8 @@ pub(super) struct Observer {
     latest: Option<Latest>,
     /// The error of the last observation.
     failure: Option<ApiError>,
+    /// Number of observations that have failed since the last answer.
+    failed_calls: u32,
     failed_rounds: u32,
     /// Start of the call in progress.
     calling_since: Option<Instant>,
@@ -105,6 +110,11 @@ impl Observer {
         self.failed_rounds > 0
     }
 
+    /// Whether so many observations have failed that the status reports an error. Decisions do not wait for this.
+    pub(super) fn is_in_outage(&self) -> bool {
+        self.failed_calls >= OUTAGE_CALLS_MIN
+    }
+
     /// The last reading of this Ceph, however old it is.
     pub(super) fn last(&self, record: &CephCluster) -> Option<&Reading> {
         let reading = &self.latest.as_ref()?.reading;
@@ -126,20 +136,24 @@ impl Observer {
             .filter(|reading| now <= reading.began + DECISION_AGE_MAX)
     }
 
-    /// The reading for users, or a message that says why there is none.
-    pub(super) fn shown(
-        &self,
-        record: &CephCluster,
-        now: Instant,
-        age_max: Duration,
-    ) -> Result<&Reading, String> {
-        if let Some(fault) = &self.failure {
-            return Err(format!("Ceph does not answer: {}", fault.message));
+    /// The reading for the checks of a request that began at `since`. Any later failure invalidates it.
+    pub(super) fn answered_since(&self, record: &CephCluster, since: Instant) -> Option<&Reading> {
+        self.last(record)
+            .filter(|reading| self.failure.is_none() && since <= reading.arrived)
+    }
+
+    /// The reading for the status. It outlasts a single failure, because a gap in the metrics restarts the alerts' timers.
+    pub(super) fn shown(&self, record: &CephCluster, now: Instant, age_max: Duration) -> Option<&Reading> {
+        self.last(record)
+            .filter(|reading| !self.is_in_outage() && now <= reading.arrived + age_max)
+    }
+
+    /// Says why there is no recent reading.
+    pub(super) fn describe_silence(&self) -> String {
+        match &self.failure {
+            Some(fault) => format!("Ceph does not answer: {}", fault.message),
+            None => "Ceph has not answered in time".to_owned(),
         }
-        let recent = self
-            .last(record)
-            .filter(|reading| now <= reading.arrived + age_max);
-        recent.ok_or_else(|| "Ceph has not answered in time".to_owned())
     }
 
     /// Makes an observation due at once, and keeps decisions from using the last one.
@@ -254,7 +268,8 @@ impl Observer {
         };
         match result.and_then(|answer| self.accept(call, answer, began, now)) {
             Ok(latest) => {
-                (self.latest, self.failure, self.failed_rounds) = (Some(latest), None, 0);
+                (self.latest, self.failure) = (Some(latest), None);
+                (self.failed_calls, self.failed_rounds) = (0, 0);
                 self.failed_agents
                     .retain(|host, at| *host != call.host && now < *at + BACKOFF_MAX);
                 if call.request.with_disks {
@@ -263,6 +278,7 @@ impl Observer {
             }
             Err(fault) => {
                 self.failure = Some(fault);
+                self.failed_calls = self.failed_calls.saturating_add(1);
                 self.failed_agents.insert(call.host.clone(), now);
                 if retries > 0 && now < round_began + ROUND_TIME {
                     self.round = Some((round_began, retries - 1));

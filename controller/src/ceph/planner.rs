@@ -301,11 +301,10 @@ impl Planner {
         if !observer.poll(state, since, Some(question)) {
             return None;
         }
-        Some(
-            observer
-                .shown(record, since, Duration::ZERO)
-                .map_err(|message| ApiError::new(Code::CephUnavailable, message)),
-        )
+        Some(match observer.answered_since(record, since) {
+            Some(reading) => Ok(reading),
+            None => Err(ApiError::new(Code::CephUnavailable, observer.describe_silence())),
+        })
     }
 
     /// Whether a drain of `host` would have to wait. `None` until its Cephs were asked at `since` or later.

@@ -66,7 +66,13 @@ fn error(code: &str, message: impl Into<String>, remedy: &str) -> CephProblem {
     }
 }
 
-pub(super) fn no_answer(message: String) -> CephProblem {
+/// The problem of a Ceph without a recent reading.
+pub(super) fn of_silence(watch: &Watch) -> CephProblem {
+    let message = watch.observer.describe_silence();
+    if !watch.observer.is_in_outage() {
+        let remedy = "check again in a moment; if this is frequent, check the load of the monitors' hosts";
+        return warning("slow_answer", message, remedy);
+    }
     let remedy = "check that most monitors run (`systemctl status 'ceph-mon@*'` on their hosts), and that the hosts reach them";
     error("no_answer", message, remedy)
 }
@@ -155,10 +161,11 @@ fn removal_progress(
     daemon: &CephDaemon,
 ) -> (String, String) {
     let Some(reading) = reading else {
-        return (
-            "Ceph does not answer".to_owned(),
-            "bring back most of the monitors".to_owned(),
-        );
+        let (cause, remedy) = match watch.observer.is_in_outage() {
+            true => ("Ceph does not answer", "bring back most of the monitors"),
+            false => ("Ceph has not answered in time", WAIT_OR_INSPECT),
+        };
+        return (cause.to_owned(), remedy.to_owned());
     };
     if let Some(fault) = watch.attempts.failure_for(&daemon.id) {
         let remedy = "the step is retried; if it keeps failing, repeat `ctl ceph join` on a monitor's host";

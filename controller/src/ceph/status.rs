@@ -20,8 +20,7 @@ pub(super) fn of_cluster(
     now_ms: u64,
     age_max: Duration,
 ) -> CephClusterStatus {
-    let shown = watch.observer.shown(record, now, age_max);
-    let reading = shown.as_ref().ok().copied();
+    let reading = watch.observer.shown(record, now, age_max);
     let mut all = record.daemons.clone();
     if let Some(reading) = reading {
         all.extend(
@@ -44,8 +43,8 @@ pub(super) fn of_cluster(
         .filter_map(|daemon| daemon.problem.clone())
         .collect();
     problems.extend(problems::of_records(state, record, watch, now_ms));
-    let health = match shown {
-        Ok(reading) => {
+    let health = match reading {
+        Some(reading) => {
             problems.extend(problems::of_data(record, reading));
             problems.extend(problems::of_services(record, reading));
             let others = problems::other_checks(reading, &problems);
@@ -56,8 +55,8 @@ pub(super) fn of_cluster(
                 .max()
                 .unwrap_or(CephHealth::Ok)
         }
-        Err(message) => {
-            problems.push(problems::no_answer(message));
+        None => {
+            problems.push(problems::of_silence(watch));
             CephHealth::Unspecified
         }
     };

@@ -2,8 +2,9 @@
 
 use std::time::Duration;
 
+use drover_proto::Code;
 use drover_proto::v1::command::Kind;
-use drover_proto::v1::{CephAction, CephDaemonKind, CephHealth, CephPhase};
+use drover_proto::v1::{CephAction, CephClusterStatus, CephDaemonKind, CephHealth, CephPhase};
 
 use super::world::{World, address, assert_contains, new_osd};
 use crate::ceph::Planner;
@@ -143,4 +144,66 @@ fn an_old_answer_is_not_shown_as_healthy() {
             .status(&world.state, world.now, 0, Duration::from_secs(seconds));
         assert_eq!(status.clusters[0].health(), health);
     }
+}
+
+/// Lets the next observation fail after `seconds`.
+fn fail_observation(world: &mut World, seconds: u64) {
+    let call = world.planner.begin_calls(&world.state, world.now).remove(0);
+    world.now += Duration::from_secs(seconds);
+    world.failing = Some((CephAction::Observe, Code::CephUnavailable));
+    world.execute(&call);
+    world.failing = None;
+}
+
+/// The status for a user, who accepts only an answer of the last six seconds.
+fn recent_status(world: &World) -> CephClusterStatus {
+    let age_max = Duration::from_secs(6);
+    let mut status = world.planner.status(&world.state, world.now, 0, age_max);
+    status.clusters.remove(0)
+}
+
+#[track_caller]
+fn assert_unknown(status: &CephClusterStatus, code: &str, severity: CephHealth) {
+    assert_eq!((status.health(), status.usage), (CephHealth::Unspecified, None));
+    assert!(status.daemons.iter().all(|daemon| daemon.up.is_none()));
+    assert_eq!(status.problems.len(), 1);
+    let problem = &status.problems[0];
+    assert_eq!((problem.code.as_str(), problem.severity()), (code, severity));
+}
+
+#[test]
+fn an_outstanding_answer_is_only_a_warning() {
+    let mut world = World::managed();
+    world.now += Duration::from_secs(15);
+    assert_eq!(world.planner.begin_calls(&world.state, world.now).len(), 1);
+    world.now += Duration::from_secs(4);
+    assert_unknown(&recent_status(&world), "slow_answer", CephHealth::Warning);
+}
+
+#[test]
+fn only_the_third_failed_call_in_a_row_is_an_error() {
+    let mut world = World::managed();
+    for _ in 0..2 {
+        world.now += Duration::from_secs(15);
+        for _ in 0..2 {
+            fail_observation(&mut world, 4);
+            assert_unknown(&recent_status(&world), "slow_answer", CephHealth::Warning);
+            assert_eq!(world.status().health(), CephHealth::Ok);
+        }
+        fail_observation(&mut world, 4);
+        assert_unknown(&world.status(), "no_answer", CephHealth::Error);
+        world.run(4);
+        assert_eq!(recent_status(&world).health(), CephHealth::Ok);
+    }
+}
+
+#[test]
+fn a_call_that_hangs_refuses_a_drain_but_is_no_error() {
+    let mut world = World::managed();
+    let since = world.now;
+    world.now += Duration::from_secs(15);
+    fail_observation(&mut world, 22);
+    assert_unknown(&recent_status(&world), "slow_answer", CephHealth::Warning);
+    let answer = world.planner.poll_drain(&world.state, "host1", since);
+    assert_contains(&answer.unwrap().unwrap_err().message, "Ceph does not answer");
 }
