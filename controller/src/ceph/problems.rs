@@ -15,6 +15,8 @@ use super::watch::Watch;
 const NEAR_FULL_PERCENT: u128 = 75;
 /// How full a host's other disks may become by rebuilding one of its disks, in percent.
 const REBUILT_PERCENT_MAX: u128 = 85;
+/// Number of hosts whose OSDs must report a lost OSD before Ceph marks it down (`mon_osd_min_down_reporters`).
+const REPORTERS_MIN: usize = 2;
 const PERMIT_AGE_MS_MAX: u64 = 3_600_000;
 /// The flags of the OSD map that stop I/O, the detection of failures, or repairs.
 const HARMFUL_FLAGS: [&str; 9] = [
@@ -267,6 +269,33 @@ fn incomplete(record: &CephCluster) -> CephProblem {
         ),
     };
     warning("incomplete", message, remedy)
+}
+
+/// Warns of lost hosts whose OSDs Ceph still shows as up, if too few hosts remain to report them. It is no error, because a host
+/// may have lost only its agent.
+pub(super) fn of_lost_hosts(state: &State, record: &CephCluster, reading: &Reading) -> Option<CephProblem> {
+    // Another Ceph may have reporters outside the cluster.
+    if !record.managed || record.pools.is_empty() {
+        return None;
+    }
+    let is_lost = |name: &&str| {
+        state
+            .host(name)
+            .is_some_and(|host| !host.is_reachable() && !host.is_heard_by_witnesses())
+    };
+    let (lost, others): (Vec<&str>, Vec<&str>) =
+        space_by_host(record, reading, "").into_keys().partition(is_lost);
+    if lost.is_empty() || others.len() >= REPORTERS_MIN {
+        return None;
+    }
+    let hosts = lost.join(", ");
+    Some(warning(
+        "disks_unconfirmed",
+        format!(
+            "reads and writes may wait, because the cluster has lost contact with {hosts}; Ceph can show the disks there as up for a minute after a failure"
+        ),
+        format!("bring {hosts} back, and reboot no other storage host until then"),
+    ))
 }
 
 /// The problems of the data's copies and space.

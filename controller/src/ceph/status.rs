@@ -45,6 +45,7 @@ pub(super) fn of_cluster(
     problems.extend(problems::of_records(state, record, watch, now_ms));
     let health = match reading {
         Some(reading) => {
+            problems.extend(problems::of_lost_hosts(state, record, reading));
             problems.extend(problems::of_data(record, reading));
             problems.extend(problems::of_services(record, reading));
             let others = problems::other_checks(reading, &problems);

@@ -207,3 +207,21 @@ fn a_call_that_hangs_refuses_a_drain_but_is_no_error() {
     let answer = world.planner.poll_drain(&world.state, "host1", since);
     assert_contains(&answer.unwrap().unwrap_err().message, "Ceph does not answer");
 }
+
+#[test]
+fn a_lost_host_is_reported_if_ceph_has_too_few_reporters() {
+    let mut world = World::managed();
+    world.apply_as("leader", Kind::HostDown(message!(HostDown, host: "host2")));
+    world.run(15);
+    assert!(world.problems().is_empty());
+    world.osd(3).up = false;
+    world.run(15);
+    assert_eq!(
+        world.problems(),
+        ["disk_down", "disks_unconfirmed", "copies_missing"]
+    );
+    assert_contains(&world.status().problems[1].message, "lost contact with host2;");
+    world.osd(2).up = false;
+    world.run(15);
+    assert_eq!(world.problems(), ["writes_blocked", "disk_down", "disk_down"]);
+}
