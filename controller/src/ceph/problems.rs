@@ -404,13 +404,18 @@ pub(super) fn of_services(record: &CephCluster, reading: &Reading) -> Vec<CephPr
         .into_iter()
         .filter(|flag| map.flags.iter().any(|set| set == flag))
     {
-        let name = if flag.starts_with("pause") { "pause" } else { flag };
-        let remedy = format!("when it is no longer needed, run `ceph osd unset {name}`");
-        problems.push(warning(
-            "flags_set",
-            format!("the flag {flag} is set for all of Ceph"),
-            remedy,
-        ));
+        let message = format!("the flag {flag} is set for all of Ceph");
+        problems.push(if flag.starts_with("pause") {
+            let remedy = "run `ceph osd unset pause`";
+            error(
+                "flags_set",
+                format!("guests' disks wait, because {message}"),
+                remedy,
+            )
+        } else {
+            let remedy = format!("when it is no longer needed, run `ceph osd unset {flag}`");
+            warning("flags_set", message, remedy)
+        });
     }
     let unrecorded = map
         .osds

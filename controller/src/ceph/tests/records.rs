@@ -225,3 +225,17 @@ fn a_lost_host_is_reported_if_ceph_has_too_few_reporters() {
     world.run(15);
     assert_eq!(world.problems(), ["writes_blocked", "disk_down", "disk_down"]);
 }
+
+#[test]
+fn a_flag_that_stops_io_is_an_error() {
+    let mut world = World::managed();
+    for (flag, health) in [
+        ("noout", CephHealth::Warning),
+        ("pauserd", CephHealth::Error),
+        ("pausewr", CephHealth::Error),
+    ] {
+        world.map.flags = vec![flag.to_owned()];
+        world.run(15);
+        assert_eq!(world.status().health(), health, "{flag}");
+    }
+}
