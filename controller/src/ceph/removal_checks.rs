@@ -122,7 +122,7 @@ fn lack_of_room(record: &CephCluster, reading: &Reading, daemon: &CephDaemon) ->
     }
     // With three hosts, each holds a whole copy.
     let (needed, size): (u128, u128) = match hosts.get(daemon.host.as_str()) {
-        _ if hosts.len() > COPIES => (used, hosts.values().map(HostSpace::size).sum()),
+        _ if hosts.len() > COPIES => fullest_share(used, hosts.values().map(HostSpace::size).collect())?,
         Some(own) => (per_other_host, own.size()),
         None => (used / COPIES as u128, hosts.values().map(HostSpace::size).min()?),
     };
@@ -132,6 +132,19 @@ fn lack_of_room(record: &CephCluster, reading: &Reading, daemon: &CephDaemon) ->
             "the disks that take its data would be {percent} % full, and must stay below {FILL_PERCENT_MAX} %"
         )
     })
+}
+
+/// The data that the fullest group of hosts must take, and its space. A host holds at most one copy, so large hosts cannot
+/// relieve small ones of the other copies.
+fn fullest_share(used: u128, mut sizes: Vec<u128>) -> Option<(u128, u128)> {
+    sizes.sort_unstable();
+    let without_largest = |count: usize| {
+        let size: u128 = sizes.iter().rev().skip(count).sum();
+        (used * (COPIES - count) as u128 / COPIES as u128, size)
+    };
+    (0..COPIES)
+        .map(without_largest)
+        .max_by_key(|&(needed, size)| (needed * 100).checked_div(size))
 }
 
 fn check_lost(reading: &Reading, osds: &[&CephDaemon]) -> Result<(), ApiError> {

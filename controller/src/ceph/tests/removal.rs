@@ -56,6 +56,19 @@ fn a_working_disk_needs_a_replacement_with_room() {
 }
 
 #[test]
+fn two_large_hosts_give_no_room_for_the_third_copy() {
+    let mut world = World::managed();
+    for (number, host) in [(4, 3), (5, 4)] {
+        world.map.osds.push(new_osd(number, host));
+        world.osd(number).size_bytes = 60;
+        world.osd(number).used_bytes = 0;
+    }
+    assert_contains(&world.disk_refusal(""), "would be 83 % full");
+    world.osd(5).size_bytes = 66;
+    assert_eq!(world.disk_refusal(""), "");
+}
+
+#[test]
 fn the_last_copy_is_removed_only_if_it_is_abandoned() {
     let mut world = World::managed();
     world.osd(3).up = false;
