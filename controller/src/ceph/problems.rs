@@ -417,6 +417,13 @@ pub(super) fn of_services(record: &CephCluster, reading: &Reading) -> Vec<CephPr
             warning("flags_set", message, remedy)
         });
     }
+    if !map.nodown.is_empty() {
+        problems.push(warning(
+            "flags_set",
+            format!("the flag nodown hides failures of {}", map.nodown.join(", ")),
+            format!("run `ceph osd unset-group nodown {}`", map.nodown.join(" ")),
+        ));
+    }
     let unrecorded = map
         .osds
         .iter()
@@ -445,7 +452,7 @@ fn find_check<'a>(reading: &'a Reading, code: &str) -> Option<&'a CephProblem> {
 /// Ceph's own health checks, except those that `known` problems or Drover's flags explain.
 pub(super) fn other_checks(reading: &Reading, known: &[CephProblem]) -> Vec<CephProblem> {
     let is_explained = |code: &str| match code {
-        "OSD_FLAGS" => reading.map.osds.iter().any(|osd| osd.noout),
+        "OSD_FLAGS" => !reading.map.nodown.is_empty() || reading.map.osds.iter().any(|osd| osd.noout),
         _ => EXPLAINED
             .iter()
             .any(|(check, by)| *check == code && known.iter().any(|problem| problem.code == *by)),

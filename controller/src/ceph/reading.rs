@@ -134,7 +134,16 @@ impl Reading {
 
     /// Whether dead OSDs stay up in the map, and so count as copies in all answers.
     pub(super) fn hides_failures(&self) -> bool {
-        self.map.flags.iter().any(|flag| flag == "nodown")
+        self.nodown_remedy().is_some()
+    }
+
+    /// The command that clears the flag `nodown`, if it is set anywhere.
+    pub(super) fn nodown_remedy(&self) -> Option<String> {
+        if self.map.flags.iter().any(|flag| flag == "nodown") {
+            return Some("ceph osd unset nodown".to_owned());
+        }
+        let flagged = &self.map.nodown;
+        (!flagged.is_empty()).then(|| format!("ceph osd unset-group nodown {}", flagged.join(" ")))
     }
 
     /// Whether the OSDs that are up serve all data.
@@ -199,6 +208,10 @@ fn sanitize(map: &mut CephObservation) {
     map.monitors.sort_by(|one, other| one.name.cmp(&other.name));
     map.monitors.dedup_by(|one, other| one.name == other.name);
     map.flags.truncate(LIST_MAX);
+    map.nodown.truncate(LIST_MAX);
+    for name in &mut map.nodown {
+        *name = bounded(name, NAME_BYTES_MAX);
+    }
     map.managers.truncate(LIST_MAX);
     map.checks.truncate(LIST_MAX);
     for check in &mut map.checks {

@@ -33,8 +33,8 @@ pub(super) fn judge(record: &CephCluster, reading: &Reading, host: &str) -> Verd
     if !agrees || (serves && record.managed && serving.len() < COPIES) {
         return Verdict::No(why_osds_are_needed(record, reading, host));
     }
-    if serves && reading.hides_failures() {
-        return Verdict::No("the flag nodown hides failed OSDs; run `ceph osd unset nodown`".to_owned());
+    if serves && let Some(remedy) = reading.nodown_remedy() {
+        return Verdict::No(format!("the flag nodown hides failed OSDs; run `{remedy}`"));
     }
     let is_own = |monitor: &CephMonitor| {
         record

@@ -199,6 +199,8 @@ pub(super) struct OsdMap {
     /// Separated by commas.
     flags: String,
     osds: Vec<Osd>,
+    crush_node_flags: BTreeMap<String, Vec<String>>,
+    device_class_flags: BTreeMap<String, Vec<String>>,
 }
 
 #[derive(Deserialize)]
@@ -218,6 +220,21 @@ pub(super) struct Osd {
 impl OsdMap {
     pub(super) fn flags(&self) -> Vec<String> {
         names(self.flags.split(','))
+    }
+
+    /// The OSDs, CRUSH nodes and device classes that have the flag `nodown`, named as for `ceph osd unset-group`.
+    pub(super) fn nodown(&self) -> Vec<String> {
+        let is_set = |flags: &[String]| flags.iter().any(|flag| flag == "nodown");
+        let osds = self.identified().filter(|osd| is_set(&osd.state));
+        let groups = self.crush_node_flags.iter().chain(&self.device_class_flags);
+        osds.map(|osd| format!("osd.{}", osd.number))
+            .chain(
+                groups
+                    .filter(|(_, flags)| is_set(flags))
+                    .map(|(name, _)| printable(name)),
+            )
+            .take(LIST_MAX)
+            .collect()
     }
 
     /// The OSDs with these UUIDs. Those that no longer exist are left out.

@@ -83,6 +83,7 @@ pub(super) fn observe(
         fsid: printable(&map.fsid),
         osd_epoch: map.epoch,
         flags: map.flags(),
+        nodown: map.nodown(),
         osds: osds.into_values().collect(),
         monitors: monitor_map.monitors(&status),
         has_manager,

@@ -216,6 +216,16 @@ fn osds_show_their_flag_and_data_disk_unless_they_are_destroyed() {
 }
 
 #[test]
+fn nodown_is_found_on_osds_hosts_and_device_classes() {
+    let mut ceph = Recorded::new();
+    assert!(ceph.observe(&[]).nodown.is_empty());
+    ceph.output("osd dump")["osds"][1]["state"] = json!(["exists", "nodown", "up"]);
+    ceph.output("osd dump")["crush_node_flags"] = json!({"node1": ["noout"], "node3": ["nodown", "noin"]});
+    ceph.output("osd dump")["device_class_flags"] = json!({"ssd": ["nodown"]});
+    assert_eq!(ceph.observe(&[]).nodown, ["osd.1", "node3", "ssd"]);
+}
+
+#[test]
 fn only_osds_that_are_up_need_cephs_consent_to_stop() {
     let ceph = Recorded::new();
     let answers = ceph.observe(&[stop(&[2, 9]), stop(&[0, 2])]).answers;

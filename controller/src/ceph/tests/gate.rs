@@ -252,6 +252,11 @@ fn cephs_consent_is_not_enough_with_two_hosts_up_or_with_nodown() {
     world.map.flags.push("nodown".to_owned());
     world.run(20);
     assert_contains(world.obstacle("host1"), "unset nodown");
+    world.map.flags.clear();
+    world.map.nodown = vec!["osd.3".to_owned(), "host2".to_owned()];
+    world.run(20);
+    assert_contains(world.obstacle("host1"), "unset-group nodown osd.3 host2");
+    assert!(world.problems().iter().any(|code| *code == "flags_set"));
 }
 
 #[test]

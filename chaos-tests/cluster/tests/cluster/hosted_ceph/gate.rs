@@ -13,8 +13,11 @@ const HELD_RECOVERY: Duration = Duration::from_secs(25);
 fn dead_osd(site: &mut Site) {
     let admin = site.admin();
     admin.run("ceph osd set-group noout osd.1");
+    admin.run("ceph osd set-group nodown osd.1 node3; ctl host drain node1 --no-wait");
+    await_obstacle(site, "node1", "unset-group nodown osd.1 node3");
+    admin.run("ceph osd unset-group nodown node3");
     site.on("node3").run("systemctl stop ceph-osd@2");
-    admin.run("ctl host drain node1 --no-wait");
+    admin.run("ceph osd unset-group nodown osd.1");
     await_obstacle(site, "node1", "osd.2 on node3 is down");
 
     // The host of the dead OSD passes the older drain.
