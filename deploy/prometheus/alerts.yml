@@ -178,7 +178,7 @@ groups:
           summary: "Ceph is degraded ({{ $labels.code }}); ctl ceph status names the fix."
           runbook: docs/runbooks/alerts.md#drovercephdegraded
       - alert: DroverCephNearFull
-        expr: max without (instance) (drover_ceph_problem{code=~"near_full|no_room_to_rebuild"}) > 0
+        expr: max without (instance) (drover_ceph_problem{code=~"near_full|no_room_to_rebuild|monitor_near_full"}) > 0
         for: 10m
         labels: { severity: warning }
         annotations:

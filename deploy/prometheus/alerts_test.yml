@@ -531,6 +531,7 @@ tests:
       - { series: 'drover_ceph_problem{cluster="prod",instance="c1",fsid="f1",code="copies_missing"}', values: "1x40" }
       - { series: 'drover_ceph_problem{cluster="prod",instance="c1",fsid="f1",code="few_monitors"}', values: "1x40" }
       - { series: 'drover_ceph_problem{cluster="prod",instance="c1",fsid="f1",code="no_manager"}', values: "1x40" }
+      - { series: 'drover_ceph_problem{cluster="prod",instance="c1",fsid="f1",code="monitor_near_full"}', values: "1x40" }
       - { series: 'drover_ceph_problem{cluster="prod",instance="c1",fsid="f1",code="near_full"}', values: "1x40" }
       - { series: 'drover_ceph_problem{cluster="prod",instance="c1",fsid="f1",code="no_room_to_rebuild"}', values: "1x40" }
       - { series: 'drover_ceph_problem{cluster="prod",instance="c1",fsid="f1",code="drain_unsafe"}', values: "1x40" }
@@ -557,6 +558,10 @@ tests:
       - alertname: DroverCephNearFull
         eval_time: 10m
         exp_alerts:
+          - exp_labels: { severity: warning, cluster: prod, fsid: f1, code: monitor_near_full }
+            exp_annotations:
+              summary: "Ceph is short of space (monitor_near_full); ctl ceph status says where."
+              runbook: docs/runbooks/alerts.md#drovercephnearfull
           - exp_labels: { severity: warning, cluster: prod, fsid: f1, code: near_full }
             exp_annotations:
               summary: "Ceph is short of space (near_full); ctl ceph status says where."

@@ -31,7 +31,7 @@ const HARMFUL_FLAGS: [&str; 9] = [
     "norecover",
 ];
 /// Ceph's health checks, each with the problem that makes it redundant.
-const EXPLAINED: [(&str, &str); 14] = [
+const EXPLAINED: [(&str, &str); 15] = [
     ("OSD_DOWN", "disk_down"),
     ("OSD_HOST_DOWN", "disk_down"),
     ("OSD_ROOT_DOWN", "disk_down"),
@@ -45,6 +45,7 @@ const EXPLAINED: [(&str, &str); 14] = [
     ("POOL_FULL", "full"),
     ("OSDMAP_FLAGS", "flags_set"),
     ("MON_CLOCK_SKEW", "clocks"),
+    ("MON_DISK_LOW", "monitor_near_full"),
     ("TOO_FEW_OSDS", "incomplete"),
 ];
 const ADD_SPACE: &str = "add a disk to each storage host, or delete volumes and snapshots";
@@ -398,6 +399,13 @@ pub(super) fn of_services(record: &CephCluster, reading: &Reading) -> Vec<CephPr
             "clocks",
             check.message.as_str(),
             "run `timedatectl set-ntp true` on the monitors' hosts",
+        ));
+    }
+    if let Some(check) = find_check(reading, "MON_DISK_LOW") {
+        problems.push(warning(
+            "monitor_near_full",
+            check.message.as_str(),
+            "free some space in the file system of /var/lib/ceph/mon; a monitor stops when that is full",
         ));
     }
     for flag in HARMFUL_FLAGS

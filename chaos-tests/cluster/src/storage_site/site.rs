@@ -29,8 +29,9 @@ pub const NEEDS: [Capability; 10] = [
     Capability::LoopDevice,
     Capability::Ceph,
 ];
-/// Drover's problems that say nothing about data or daemons. Monitors take a starved machine for a wrong clock.
-const HARMLESS: [&str; 2] = ["clocks", "noout_denied"];
+/// Drover's problems that say nothing about data or daemons. Monitors take a starved machine for a wrong clock, and
+/// share this machine's disk.
+const HARMLESS: [&str; 3] = ["clocks", "monitor_near_full", "noout_denied"];
 pub(super) const INSTALL: &str = "dpkg --install drover-*.deb > /dev/null";
 const CLUSTER_REPORT: &str =
     "for command in 'ctl ceph status' 'ctl host list' 'ctl events' 'ceph status' 'ceph osd tree'; do

@@ -227,6 +227,16 @@ fn a_lost_host_is_reported_if_ceph_has_too_few_reporters() {
 }
 
 #[test]
+fn a_monitor_that_is_short_of_space_is_a_problem_with_a_remedy() {
+    let mut world = World::managed();
+    let check = message!(CephProblem, code: "MON_DISK_LOW", message: "mon host2 is low on available space");
+    world.map.checks = vec![check];
+    world.run(15);
+    assert_eq!(world.problems(), ["monitor_near_full"]);
+    assert_contains(&world.status().problems[0].message, "host2");
+}
+
+#[test]
 fn a_flag_that_stops_io_is_an_error() {
     let mut world = World::managed();
     for (flag, health) in [
