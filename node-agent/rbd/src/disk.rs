@@ -215,11 +215,14 @@ impl<'a> Disk<'a> {
         })
     }
 
-    /// Takes a snapshot.
-    pub fn snapshot(&self, name: &str) -> io::Result<()> {
+    /// Takes a snapshot. An existing one is of another instant, so it is removed if `replaces` is set, and otherwise an error.
+    pub fn snapshot(&self, name: &str, replaces: bool) -> io::Result<()> {
         self.change(|image| {
             let _layers = self.urgently(|| self.layers.lock().expect(NOT_POISONED));
             image.pool.check_metadata_space()?;
+            if replaces {
+                image.remove_snapshot(name)?;
+            }
             image.create_snapshot(name)
         })
     }

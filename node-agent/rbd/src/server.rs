@@ -4,7 +4,7 @@
 //! ```text
 //!   VMM ──► reader ──┬─► librbd: reads and writes that can start at once ──► replies
 //!                    ├─► workers: other reads and changes, in any order
-//!                    └─► control: acquire and release, in order
+//!                    └─► control: acquire, release and snapshots, in order
 //! ```
 //!
 //! The process exits without a reply if its connection closes or its lock is in doubt. The VMM then reconnects, and its
@@ -23,7 +23,7 @@ use std::thread;
 use std::time::Duration;
 
 use drover_vmm_config::served::{
-    ACQUIRE, Figure, GROW, HOLDS_WRITES, RELEASE, SNAPSHOT, TELLS_REPLACED, TOKEN_BYTES,
+    ACQUIRE, Figure, GROW, HOLDS_WRITES, RELEASE, REPLACES, SNAPSHOT, TELLS_REPLACED, TOKEN_BYTES,
 };
 use nix::errno::Errno;
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
@@ -291,7 +291,8 @@ impl Server<'_> {
                 kind if kind == READ || Figure::of(kind).is_some() => work,
                 _ if !self.writable => return Err(protocol_error()),
                 RELEASE => self.replies.send(request.cookie, 0, &[]).map(|()| control)?,
-                ACQUIRE => control,
+                // A snapshot request that the VMM has given up must not overtake the one that replaces it.
+                ACQUIRE | SNAPSHOT => control,
                 _ => work,
             };
             queue.send(request).map_err(io::Error::other)?;
@@ -327,7 +328,9 @@ impl Server<'_> {
             TRIM => self.disk.change(|image| image.discard(at, len)),
             WRITE_ZEROES => self.disk.change(|image| image.write_zeroes(at, len)),
             GROW => self.disk.grow(at),
-            SNAPSHOT => self.disk.snapshot(&format!("s{at}")),
+            SNAPSHOT => self
+                .disk
+                .snapshot(&format!("s{at}"), request.flags & REPLACES != 0),
             _ => {
                 let figure = Figure::of(kind).ok_or_else(protocol_error)?;
                 let measured = match figure {

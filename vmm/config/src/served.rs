@@ -40,8 +40,11 @@ pub const TELLS_REPLACED: u16 = 1 << 14;
 pub const RELEASE: u16 = 0x4401;
 /// The type of the NBD request that grows the disk.
 pub const GROW: u16 = 0x4402;
-/// The type of the NBD request that takes a snapshot of the disk.
+/// The type of the NBD request that takes a snapshot of the disk. It fails if the snapshot exists.
 pub const SNAPSHOT: u16 = 0x4403;
+/// A flag of [`SNAPSHOT`]: an existing snapshot with this number is removed first. Snapshot requests are executed in order, so
+/// the last one decides the content. Older servers ignore the flag.
+pub const REPLACES: u16 = 1 << 13;
 /// Length of a fencing token in [`ACQUIRE`], bytes.
 pub const TOKEN_BYTES: u32 = 16;
 

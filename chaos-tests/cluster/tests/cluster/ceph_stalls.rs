@@ -9,6 +9,7 @@ use drover_proto::v1::VmState;
 
 use super::ceph::{POOL, await_pool, ctl, with_pool};
 use super::ceph_fencing::{Writer, with_image};
+use super::ceph_snapshots::save;
 use super::snapshots::stop;
 use super::volumes::with_volume;
 use super::*;
@@ -171,4 +172,36 @@ fn a_disk_that_is_opened_during_a_stall_works_afterwards() {
     assert_eq!(first.acquire(1), 1);
     first.write(5).unwrap();
     assert_eq!(first.read(), 5);
+}
+
+#[test]
+fn a_retaken_snapshot_replaces_the_one_that_a_stall_has_delayed() {
+    const SNAPSHOT: u16 = 0x4403;
+    const REPLACES: u16 = 1 << 13;
+    let Some((cluster, ceph)) = with_image() else {
+        return;
+    };
+    let mut writer = Writer::of(&cluster, &ceph, "disk");
+    assert_eq!(writer.acquire(1), 1);
+    writer.write(1).unwrap();
+    ceph.pause(true);
+    for flags in [REPLACES, 0, REPLACES] {
+        writer.send_at((SNAPSHOT, flags), 7, 0, &[]);
+    }
+    ceph.pause(false);
+    let succeeded = [(); 3].map(|()| writer.error().unwrap() == 0);
+    assert_eq!(
+        succeeded,
+        [true, false, true],
+        "the requests are executed in order"
+    );
+
+    writer.write(2).unwrap();
+    writer.send_at((SNAPSHOT, REPLACES), 7, 0, &[]);
+    writer.reply(0).unwrap();
+    writer.write(3).unwrap();
+    save(&cluster, &ceph, &format!("{RBD_POOL}/disk@s7"), "then.raw");
+    assert_eq!(std::fs::read(cluster.scratch().join("then.raw")).unwrap()[0], 2);
+    let listed = ceph.run(&format!("rbd snap ls --all {RBD_POOL}/disk"));
+    assert_eq!(listed.matches("MiB").count(), 1, "{listed}");
 }

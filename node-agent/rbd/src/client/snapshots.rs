@@ -48,13 +48,10 @@ impl Pool {
     /// Removes a snapshot; succeeds if it does not exist. If the image has a writer, librbd forwards the request to it.
     pub fn remove_snapshot(&self, image: &str, snapshot: &str) -> io::Result<()> {
         self.fence_lost_owner(image)?;
-        let (Some(image), snapshot) = (self.open(image, true)?, CString::new(snapshot)?) else {
+        let Some(image) = self.open(image, true)? else {
             return Ok(());
         };
-        // SAFETY: the handle is valid, and the string is terminated.
-        unless_missing(check(unsafe {
-            (self.ceph.rbd_snap_remove)(image.handle, snapshot.as_ptr())
-        }))
+        image.remove_snapshot(snapshot)
     }
 
     /// Opens the first of these images that exists, at the given snapshot if any.
@@ -90,6 +87,15 @@ impl Image<'_> {
             )
         })
         .map(drop)
+    }
+
+    /// Removes a snapshot; succeeds if it does not exist. This takes the image's lock without fencing.
+    pub fn remove_snapshot(&self, name: &str) -> io::Result<()> {
+        let name = CString::new(name)?;
+        // SAFETY: the handle is valid, and the string is terminated.
+        unless_missing(check(unsafe {
+            (self.pool.ceph.rbd_snap_remove)(self.handle, name.as_ptr())
+        }))
     }
 
     /// The names of the image's snapshots. A removed snapshot that still has clones has a random name.
