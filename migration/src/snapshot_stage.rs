@@ -12,6 +12,8 @@
 //! that the engine handles at its next step, also while the VM is paused: the VM is never resumed while the engine
 //! reads its state. After the seal a cancel is too late.
 //!
+//! **Retakes.** A snapshot that has failed with `pool_stalled` can begin again under the same id, a few times.
+//!
 //! **The seal and the lease.** A VMM whose lease has expired reads its disks' files without their locks, and another
 //! VMM with a higher epoch may be writing to them. So a snapshot is sealed only under a lease that is valid after the
 //! last block was read: a lease for this epoch proves that there was no higher one before. Without it the engine
@@ -19,6 +21,10 @@
 
 use drover_proto::v1::{SnapshotStage, VmmSnapshot};
 use drover_proto::{ApiError, Code};
+
+/// Most attempts at one snapshot. A stall of any length uses only one, so this only keeps storage that is always too slow
+/// from pausing the guest over and over.
+const ATTEMPTS_MAX: u32 = 3;
 
 /// A completed snapshot.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -71,6 +77,8 @@ pub struct CopyProgress {
 #[derive(Clone, Debug)]
 struct Snapshot {
     id: String,
+    /// Counts from 1.
+    attempt: u32,
     phase: Phase,
     stop: Option<Stop>,
     progress: CopyProgress,
@@ -83,6 +91,8 @@ struct Snapshot {
 pub enum Began {
     /// The snapshot was started by this call.
     Now,
+    /// The snapshot had failed with `pool_stalled`, and was started again by this call.
+    Again,
     /// The id is that of the latest snapshot, which is in progress or has ended.
     AlreadyKnown,
 }
@@ -116,21 +126,39 @@ impl Snapshots {
             .is_some_and(|snapshot| snapshot.phase == Phase::Paused)
     }
 
-    /// Begins the snapshot `id`, unless `id` already names the latest snapshot.
+    fn named(&self, id: &str) -> Option<&Snapshot> {
+        self.0.as_ref().filter(|newest| newest.id == id)
+    }
+
+    /// Whether `id` names the latest snapshot, and that can begin again.
+    pub fn awaits_retake(&self, id: &str) -> bool {
+        self.named(id).is_some_and(
+            |newest| matches!(&newest.phase, Phase::Failed(fault) if fault.code == Code::PoolStalled),
+        )
+    }
+
+    /// Whether `id` names the latest snapshot, and that cannot begin again.
+    pub fn is_known(&self, id: &str) -> bool {
+        self.named(id).is_some() && !self.awaits_retake(id)
+    }
+
+    /// Begins the snapshot `id`, unless it [is known](Self::is_known).
     pub fn begin(&mut self, id: &str) -> Result<Began, ApiError> {
-        if self.0.as_ref().is_some_and(|newest| newest.id == id) {
+        if self.is_known(id) {
             return Ok(Began::AlreadyKnown);
         }
         self.refuse_if_active()?;
+        let attempt = self.named(id).map_or(1, |earlier| earlier.attempt + 1);
         self.0 = Some(Snapshot {
             id: id.to_owned(),
+            attempt,
             phase: Phase::Preparing,
             stop: None,
             progress: CopyProgress::default(),
             paused_us: 0,
             is_quiesced: false,
         });
-        Ok(Began::Now)
+        Ok(if attempt == 1 { Began::Now } else { Began::Again })
     }
 
     /// Cancels the snapshot `id`. Returns whether the snapshot could still be cancelled.
@@ -223,6 +251,13 @@ impl Snapshots {
             )),
             (_, Some(Stop::Cancelled)) => Phase::Cancelled,
             (_, Some(stop @ Stop::VmEnded)) => Phase::Failed(stop.fault()),
+            (Err(fault), None) if fault.code == Code::PoolStalled && snapshot.attempt >= ATTEMPTS_MAX => {
+                let message = format!(
+                    "Ceph has stalled in each of {ATTEMPTS_MAX} attempts; check `ceph health`, and try again: {}",
+                    fault.message
+                );
+                Phase::Failed(ApiError::new(Code::SnapshotFailed, message))
+            }
             (Err(fault), None) => Phase::Failed(fault),
         };
     }
@@ -379,6 +414,28 @@ mod tests {
     }
 
     #[test]
+    fn a_stalled_snapshot_begins_again_a_limited_number_of_times() {
+        let mut snapshots = Snapshots::default();
+        for (began, code) in [
+            (Began::Now, Code::PoolStalled),
+            (Began::Again, Code::PoolStalled),
+            (Began::Again, Code::SnapshotFailed),
+        ] {
+            assert_eq!(snapshots.begin("s1"), Ok(began));
+            assert_eq!(snapshots.begin("s1"), Ok(Began::AlreadyKnown));
+            assert!(!snapshots.report().unwrap().quiesced);
+            snapshots.set_quiesced();
+            snapshots.ended(Err(ApiError::new(Code::PoolStalled, "no answer")));
+            assert_eq!(snapshots.report().unwrap().reason.unwrap().code, code.as_str());
+        }
+        assert_eq!(snapshots.begin("s1"), Ok(Began::AlreadyKnown));
+        assert_eq!(snapshots.begin("s2"), Ok(Began::Now));
+        snapshots.cancel("s2");
+        snapshots.ended(Err(ApiError::new(Code::PoolStalled, "no answer")));
+        assert_eq!(snapshots.begin("s2"), Ok(Began::AlreadyKnown), "it was cancelled");
+    }
+
+    #[test]
     fn sealing_a_snapshot_fails_after_the_vm_has_ended() {
         let mut snapshots = Snapshots::default();
         snapshots.begin("s1").unwrap();
@@ -395,7 +452,7 @@ mod tests {
         assert_eq!(
             snapshots.begin("s1"),
             Ok(Began::AlreadyKnown),
-            "an id is of one attempt"
+            "only a stall allows another attempt"
         );
         assert_eq!(snapshots.begin("s2"), Ok(Began::Now));
     }

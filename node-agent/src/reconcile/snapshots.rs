@@ -2,6 +2,7 @@
 //!
 //! ```text
 //!   desired, unknown to the VMM ───────────────► create its folder, start it     (once: see `ObservedVmm::snapshot_started`)
+//!   desired, failed because Ceph stalled ──────► start it again
 //!   desired, the VMM has failed ───────────────► report it
 //!   desired, the VMM has written it ───────────► complete it, report it
 //!   not desired, the VMM is writing it ────────► cancel it
@@ -34,6 +35,9 @@ pub fn next(
             if vmm.snapshot_reported.as_ref() == Some(&desired.id) {
                 return None;
             }
+            if has_stalled(known) {
+                return take(vmm, status, desired_vm);
+            }
             let report = Box::new(final_report(desired_vm.epoch, known)?);
             Some(match known.stage() {
                 SnapshotStage::Done | SnapshotStage::Sealed => Action::CompleteSnapshot {
@@ -53,21 +57,35 @@ pub fn next(
         (Some(desired), _) => {
             let done = [&vmm.snapshot_started, &vmm.snapshot_reported];
             let already_started = done.into_iter().flatten().any(|id| *id == desired.id);
-            let is_running = status.state == VmmState::Running && vmm.epoch_confirmed;
-            let spec = desired_vm.spec.as_ref()?;
-            (is_running && !already_started).then(|| Action::TakeSnapshot {
-                id,
-                snapshot: Box::new(desired.clone()),
-                disks: with_slots(spec)
-                    .disks
-                    .into_iter()
-                    .filter(|disk| !disk.read_only)
-                    .map(|disk| disk.slot)
-                    .collect(),
-            })
+            if already_started {
+                return None;
+            }
+            take(vmm, status, desired_vm)
         }
         (None, _) => None,
     }
+}
+
+/// Starts the desired snapshot, if the VM runs.
+fn take(vmm: &ObservedVmm, status: &VmmStatus, desired_vm: &VmDesired) -> Option<Action> {
+    let is_running = status.state == VmmState::Running && vmm.epoch_confirmed;
+    let (desired, spec) = (desired_vm.snapshot.as_ref()?, desired_vm.spec.as_ref()?);
+    is_running.then(|| Action::TakeSnapshot {
+        id: vmm.id.clone(),
+        snapshot: Box::new(desired.clone()),
+        disks: with_slots(spec)
+            .disks
+            .into_iter()
+            .filter(|disk| !disk.read_only)
+            .map(|disk| disk.slot)
+            .collect(),
+    })
+}
+
+/// Whether the snapshot has failed because Ceph did not answer. Only a VMM that can take it again gives this reason.
+fn has_stalled(known: &VmmSnapshot) -> bool {
+    let reason = known.reason.as_ref();
+    reason.is_some_and(|reason| reason.code == Code::PoolStalled.as_str())
 }
 
 /// The report for a snapshot that the VMM has finished.
@@ -243,6 +261,21 @@ mod tests {
             vmm.snapshot_reported = Some("s7".into());
             assert_eq!(step(&wanted, &vmm, true), "");
         }
+    }
+
+    #[test]
+    fn a_stalled_snapshot_is_started_again_until_it_is_withdrawn_or_reported() {
+        let stalled = VmmSnapshot {
+            reason: Some(ApiError::new(Code::PoolStalled, "no answer").into()),
+            ..knows("s7", SnapshotStage::Failed).unwrap()
+        };
+        let wanted = desired(Some("s7"));
+        let mut vmm = observed_vmm(VmmState::Running, Some(stalled));
+        vmm.snapshot_started = Some("s7".into());
+        assert_eq!(step(&wanted, &vmm, true), "take s7 [2]");
+        assert_eq!(step(&desired(None), &vmm, true), "");
+        vmm.snapshot_reported = Some("s7".into());
+        assert_eq!(step(&wanted, &vmm, true), "");
     }
 
     #[test]

@@ -194,6 +194,14 @@ impl Fake {
                 snapshot.set_stage(SnapshotStage::Failed);
                 snapshot.reason = Some(ApiError::new(Code::SnapshotFailed, "no room").into());
             }
+            "snapshot-stalled" => {
+                for entry in std::fs::read_dir(&*self.folder.lock().unwrap()).unwrap() {
+                    std::fs::remove_file(entry.unwrap().path()).unwrap();
+                }
+                let snapshot = info.snapshot.get_or_insert_default();
+                snapshot.set_stage(SnapshotStage::Failed);
+                snapshot.reason = Some(ApiError::new(Code::PoolStalled, "no answer").into());
+            }
             "backup-done" => {
                 let backup = info.backup.get_or_insert_default();
                 backup.set_stage(SnapshotStage::Done);
@@ -570,7 +578,11 @@ impl Vmm for Fake {
         let slots: Vec<u32> = request.disks.iter().map(|disk| disk.slot).collect();
         self.note(format!("snapshot {} {slots:?}", request.id));
         let known = self.info.borrow().snapshot.clone();
-        if known.is_some_and(|known| known.id == request.id) {
+        let has_stalled = |known: &VmmSnapshot| {
+            let reason = known.reason.as_ref();
+            reason.is_some_and(|reason| reason.code == Code::PoolStalled.as_str())
+        };
+        if known.is_some_and(|known| known.id == request.id && !has_stalled(&known)) {
             return Ok(Response::new(self.info.borrow().clone()));
         }
         let folder = PathBuf::from(&request.folder);

@@ -136,6 +136,7 @@ tests! {
     snapshot_tests::snapshot_is_taken_once_and_its_progress_and_result_are_reported,
     snapshot_tests::snapshot_finished_during_agent_downtime_is_reported_after_restart,
     snapshot_tests::a_snapshot_that_fails_or_is_refused_is_reported_with_its_reason,
+    snapshot_tests::a_stalled_snapshot_is_taken_again_instead_of_failing,
     snapshot_tests::withdrawn_snapshot_is_cancelled_and_then_removed,
     snapshot_tests::sandboxed_snapshot_manifest_is_renamed_before_the_report,
     snapshot_tests::snapshot_completes_after_an_agent_crash_around_the_manifest_rename,

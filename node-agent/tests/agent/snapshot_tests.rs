@@ -150,6 +150,23 @@ pub async fn a_snapshot_that_fails_or_is_refused_is_reported_with_its_reason() {
     );
 }
 
+pub async fn a_stalled_snapshot_is_taken_again_instead_of_failing() {
+    let world = World::new().await;
+    let _agent = world.agent().await;
+    world.fleet.say(taken);
+    world.until_vmm("e1-start", "taken", is_taken).await;
+    world.happen("e1-start", "half-way").await;
+    world.happen("e1-start", "snapshot-stalled").await;
+    let is_retaken = |info: &VmmInfo| info.snapshot.as_ref().is_some_and(|known| known.bytes_done == 0);
+    world.until_vmm("e1-start", "taken again", is_retaken).await;
+    world.happen("e1-start", "snapshot-done").await;
+    until_news(&world, SnapshotUpdate::Done).await;
+    let is_failure =
+        |call: &Call| matches!(call, Call::Snapshot(report) if report.news() == SnapshotUpdate::Failed);
+    assert!(!world.fleet.calls().iter().any(is_failure));
+    assert_eq!(times_asked(&world).await, 2);
+}
+
 pub async fn withdrawn_snapshot_is_cancelled_and_then_removed() {
     let world = World::new().await;
     let _agent = world.agent().await;

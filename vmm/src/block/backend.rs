@@ -5,6 +5,7 @@ use std::fs::File;
 use std::io;
 use std::path::Path;
 use std::sync::Arc;
+use std::time::Instant;
 
 use drover_backup_protocol::tracking::Token;
 use drover_proto::space::Space;
@@ -68,8 +69,12 @@ pub(super) trait Backend: fmt::Debug + Send + Sync {
     /// Called when the disk is to grow to `bytes`, for storage that is not grown by the agent. Does not block.
     fn grow(&self, _bytes: u64) {}
     /// See `Disk::take_snapshot`.
-    fn take_snapshot(&self, _number: u64) -> io::Result<()> {
+    fn take_snapshot(&self, _number: u64, _replaces: bool) -> io::Result<()> {
         Err(io::ErrorKind::Unsupported.into())
+    }
+    /// See `Disk::awaits_storage_since`.
+    fn awaits_storage_since(&self, _time: Instant) -> bool {
+        false
     }
     /// Reads exactly `out.len()` bytes.
     fn read_at(&self, out: &mut [u8], at: u64) -> io::Result<()>;

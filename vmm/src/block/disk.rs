@@ -253,9 +253,15 @@ impl Disk {
         self.held_requests.set_frozen(frozen);
     }
 
-    /// Makes its storage keep the current content for the snapshot with this number. Has a time limit.
-    pub fn take_snapshot(&self, number: u64) -> io::Result<()> {
-        self.backend.take_snapshot(number)
+    /// Makes its storage keep the current content for the snapshot with this number, in place of an earlier attempt's if
+    /// `replaces` is set. After `TimedOut` the storage may still take the snapshot, with a later content.
+    pub fn take_snapshot(&self, number: u64, replaces: bool) -> io::Result<()> {
+        self.backend.take_snapshot(number, replaces)
+    }
+
+    /// Whether it is a served disk without a connection, or with an unanswered request that began by `time`. Does not block.
+    pub fn awaits_storage_since(&self, time: Instant) -> bool {
+        self.backend.awaits_storage_since(time)
     }
 
     /// Why its guest waits or may have lost writes, and the status of the connection, if it has one.

@@ -97,7 +97,7 @@ pub(super) fn take(machine: &Machine, task: &Task) -> Result<Completed, ApiError
     }
     with_writer(machine, queue, &mut files, || {
         drop(frozen_files);
-        frozen_disks.take_snapshots(queue)?;
+        frozen_disks.take_snapshots(queue, task.is_retake)?;
         copy_disks(machine, queue, &remaining)
     })?;
     drop(observed);

@@ -40,7 +40,10 @@ pub(super) fn run(machine: &Machine, task: &Task, steps: Steps) {
     sandbox::apply_seccomp(Thread::Snapshot);
     let began = Instant::now();
     info!(snapshot = task.id, folder = %task.folder.path().display(), "taking a snapshot");
-    let result = steps(machine, task);
+    let result = steps(machine, task).map_err(|fault| match machine.is_due_to_stall(&fault) {
+        true => ApiError::new(Code::PoolStalled, fault.message),
+        false => fault,
+    });
     match &result {
         Ok(_) => info!(
             snapshot = task.id,
@@ -251,7 +254,7 @@ fn capture<'a>(
     let released = machine.release_after_snapshot(began);
     let (saved, observed, frozen) = captured?;
     released?;
-    frozen.take_snapshots(queue)?;
+    frozen.take_snapshots(queue, task.is_retake)?;
     Ok((saved, observed))
 }
 

@@ -7,7 +7,7 @@
 
 use std::path::Path;
 use std::sync::Arc;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use drover_proto::v1::{TakeSnapshotRequest, VmmInfo};
 use drover_proto::{ApiError, Code};
@@ -20,6 +20,9 @@ use crate::snapshot::task::Task;
 use crate::snapshot::write_queue::WriteQueue;
 use crate::sys::time::boottime_ns;
 
+/// A failure is attributed to a stall if a request has waited this long. Less than the time for which a pause waits for requests.
+const STALL_MIN: Duration = Duration::from_secs(1);
+
 /// The machine's state for snapshots.
 #[derive(Default)]
 pub(super) struct SnapshotState {
@@ -27,6 +30,8 @@ pub(super) struct SnapshotState {
     pub(super) newest: Snapshots,
     /// The queue of the snapshot in progress: failing it wakes all its threads.
     queue: Option<Arc<WriteQueue>>,
+    /// When the last attempt at a snapshot ended.
+    ended_at: Option<Instant>,
     /// The VM is paused for it and keeps its resources.
     pub(super) keeps: bool,
 }
@@ -47,15 +52,14 @@ impl SnapshotState {
 }
 
 impl Machine {
-    /// Starts a snapshot of the running VM. A repeated call for the latest one changes nothing.
+    /// Starts a snapshot of the running VM. A repeated call for the latest one changes nothing, unless that has stalled.
     pub fn take_snapshot(self: &Arc<Self>, request: &TakeSnapshotRequest) -> Result<VmmInfo, ApiError> {
         // Taken even if the request is refused: the agent passes them again for the next request, and an unused open
         // file would occupy space after its removal.
         let handed = sandbox::take_passed_for_snapshot(Path::new(&request.folder));
         let vm = {
             let core = self.core();
-            let newest = core.snapshots.newest.report();
-            if newest.is_some_and(|newest| newest.id == request.id) {
+            if core.snapshots.newest.is_known(&request.id) {
                 drop(core);
                 return Ok(self.info());
             }
@@ -72,19 +76,23 @@ impl Machine {
         self: &Arc<Self>,
         core: &mut Core,
         request: &TakeSnapshotRequest,
-        task: Task,
+        mut task: Task,
     ) -> Result<(), ApiError> {
-        if core
-            .snapshots
-            .newest
-            .report()
-            .is_some_and(|newest| newest.id == request.id)
-        {
+        if core.snapshots.newest.is_known(&request.id) {
             return Ok(());
         }
         task.check(self.check_changeable(core)?)?;
-        if core.snapshots.newest.begin(&request.id)? == Began::AlreadyKnown {
-            return Ok(());
+        // The agent's own requests may be answered while a disk still stalls, and each attempt pauses the guest.
+        if core.snapshots.newest.awaits_retake(&request.id)
+            && let Some(ended_at) = core.snapshots.ended_at
+            && self.awaits_storage_since(ended_at)
+        {
+            let message = format!("snapshot {} waits until Ceph answers the VM's disks", request.id);
+            return Err(ApiError::new(Code::PoolStalled, message));
+        }
+        match core.snapshots.newest.begin(&request.id)? {
+            Began::AlreadyKnown => return Ok(()),
+            began => task.is_retake = began == Began::Again,
         }
         self.interrupt_backup(core, "a snapshot is being taken");
         core.snapshots.queue = Some(task.queue.clone());
@@ -115,6 +123,17 @@ impl Machine {
             }
         }
         self.info()
+    }
+
+    /// Whether one of the VM's disks has waited for Ceph since `time`.
+    pub(super) fn awaits_storage_since(&self, time: Instant) -> bool {
+        let disks = self.built().devices().manager.disks();
+        disks.values().any(|disk| disk.awaits_storage_since(time))
+    }
+
+    /// Whether a stall of Ceph may have caused this failure, for example by delaying the guest's freeze or its pause.
+    pub(super) fn is_due_to_stall(&self, fault: &ApiError) -> bool {
+        fault.code == Code::SnapshotFailed && self.awaits_storage_since(Instant::now() - STALL_MIN)
     }
 
     // Called by the engine.
@@ -174,6 +193,7 @@ impl Machine {
     pub(crate) fn snapshot_ended(&self, result: Result<Completed, ApiError>) {
         let mut core = self.core();
         core.snapshots.newest.ended(result);
+        core.snapshots.ended_at = Some(Instant::now());
         core.snapshots.queue = None;
         self.apply_run_permission(&mut core);
     }

@@ -30,8 +30,8 @@ impl<'a> FrozenDisks<'a> {
         Self(snapshots)
     }
 
-    /// Takes the snapshots, all at once.
-    pub(crate) fn take_snapshots(self, queue: &WriteQueue) -> Result<(), ApiError> {
+    /// Takes the snapshots, all at once. A retake replaces those of earlier attempts, which are of other instants.
+    pub(crate) fn take_snapshots(self, queue: &WriteQueue, is_retake: bool) -> Result<(), ApiError> {
         std::thread::scope(|scope| {
             for StorageSnapshot { disk, number, .. } in self.0 {
                 let fail = move |error: io::Error| {
@@ -39,11 +39,15 @@ impl<'a> FrozenDisks<'a> {
                         "the storage of disk {} failed to take a snapshot: {error}",
                         disk.path().display()
                     );
-                    queue.fail(ApiError::new(Code::SnapshotFailed, message));
+                    let code = match error.kind() {
+                        io::ErrorKind::TimedOut => Code::PoolStalled,
+                        _ => Code::SnapshotFailed,
+                    };
+                    queue.fail(ApiError::new(code, message));
                 };
                 let take = move || {
                     drover_failpoints::pause_point("snapshot.disk_frozen");
-                    disk.take_snapshot(*number).unwrap_or_else(fail);
+                    disk.take_snapshot(*number, is_retake).unwrap_or_else(fail);
                 };
                 let thread = std::thread::Builder::new().name("snap-disk".to_owned());
                 thread.spawn_scoped(scope, take).map_or_else(fail, drop);

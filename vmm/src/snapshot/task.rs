@@ -29,6 +29,8 @@ pub struct Task {
     /// `None`: the snapshot has only disks.
     pub(crate) uffd: Option<Uffd>,
     pub(crate) freeze: FreezePolicy,
+    /// An earlier attempt has stalled. Set when the snapshot begins.
+    pub(crate) is_retake: bool,
     /// Shared by its threads; failing it ends the snapshot.
     pub queue: Arc<WriteQueue>,
 }
@@ -107,6 +109,7 @@ impl Task {
             storage_snapshots,
             uffd,
             freeze: request.freeze(),
+            is_retake: false,
             queue: Arc::new(WriteQueue::new()?),
         })
     }

@@ -14,6 +14,9 @@ use super::snapshots::{SNAPSHOTS, stop};
 use super::volumes::with_volume;
 use super::*;
 
+/// Longer than a VMM waits for an RBD snapshot.
+const SNAPSHOT_STALL: std::time::Duration = std::time::Duration::from_secs(18);
+
 fn cluster_and_ceph() -> Option<(Cluster, Ceph)> {
     let is_possible = fetch_or_skip() && require(&[Capability::QemuUtils]);
     let mut cluster = is_possible.then(|| cluster_with(&SNAPSHOTS))??;
@@ -316,8 +319,9 @@ fn a_failure_leaves_a_complete_snapshot_or_nothing() {
     take_until(&cluster, "outage", DISK_FROZEN);
     ceph.pause(true);
     cluster.release(DISK_FROZEN);
-    assert_ends_as(&cluster, "outage", SnapshotPhase::Failed);
+    std::thread::sleep(SNAPSHOT_STALL);
     ceph.pause(false);
+    assert_ends_as(&cluster, "outage", SnapshotPhase::Ready);
     super::ceph::await_pool(&cluster, POOL, "");
 
     take_until(&cluster, "vmm", BEFORE_NAMING);
@@ -326,12 +330,10 @@ fn a_failure_leaves_a_complete_snapshot_or_nothing() {
     cluster.release(BEFORE_NAMING);
     cluster.client.await_running(VM);
     // An agent that is killed during a removal keeps the image open for 30 s.
-    for name in ["outage", "vmm"] {
-        await_some("the failed snapshot to be removed", || {
-            let snapshot = cluster.client.await_snapshot(VM, name);
-            snapshot.cleared.then_some(()).ok_or(format!("{snapshot:?}"))
-        });
-    }
+    await_some("the failed snapshot to be removed", || {
+        let snapshot = cluster.client.await_snapshot(VM, "vmm");
+        snapshot.cleared.then_some(()).ok_or(format!("{snapshot:?}"))
+    });
 
     // A cancelled restore changes nothing, and the next agent completes another.
     stop(&cluster);

@@ -53,11 +53,22 @@ pub async fn take(
         Ok(()) => return Ok(false),
         Err(fault) => fault,
     };
+    let statuses = context.storage.pool_statuses();
+    // The VMM waits for all its disks, which may be in other pools than the snapshot.
+    let pools: Vec<&str> = snapshot
+        .volumes
+        .iter()
+        .map(|volume| volume.pool.as_str())
+        .collect();
+    let refused = match stalls::loss(&statuses, &pools) {
+        Some(loss) if refused.code == Code::PoolStalled => loss,
+        _ => refused,
+    };
     let is_temporary = matches!(
         refused.code,
         Code::VmState | Code::MigrationActive | Code::SnapshotActive | Code::HostUnreachable | Code::NoLeader
     );
-    if is_temporary || stalls::may_wait(&refused, &context.storage.pool_statuses(), &snapshot.pool) {
+    if is_temporary || stalls::may_wait(&refused, &statuses, &snapshot.pool) {
         return Err(refused);
     }
     tracing::warn!(vmm = %vmm.id, snapshot = snapshot.id, "cannot take the snapshot: {refused}");
@@ -139,7 +150,9 @@ async fn try_to_take(
         disks_only,
     };
     context.processes.pass(&vmm.folder, files).await.map_err(retry)?;
-    call_vmm(vmm.client.clone().take_snapshot(request)).await?;
+    let info = call_vmm(vmm.client.clone().take_snapshot(request)).await?;
+    // Store the new info now, or the next comparison could still see a stalled attempt.
+    vmm.note_info(info);
     pause_point("agent.after_snapshot").await;
     Ok(())
 }

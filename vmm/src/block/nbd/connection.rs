@@ -225,10 +225,10 @@ impl Connection {
         Ok(())
     }
 
-    /// Whether a request has waited too long for its reply.
-    pub fn is_stalled(&self) -> bool {
+    /// Whether an unanswered request counts as stalled at `time`.
+    pub fn is_stalled_at(&self, time: Instant) -> bool {
         let first = self.recipients.values().find_map(|(_, stalls_at)| *stalls_at);
-        first.is_some_and(|stalls_at| Instant::now() >= stalls_at)
+        first.is_some_and(|stalls_at| time >= stalls_at)
     }
 }
 

@@ -355,7 +355,7 @@ impl Backend for NbdDisk {
         }
     }
 
-    fn take_snapshot(&self, number: u64) -> io::Result<()> {
+    fn take_snapshot(&self, number: u64, replaces: bool) -> io::Result<()> {
         let session = self.session()?;
         if !self.export.is_served() {
             return Err(ErrorKind::Unsupported.into());
@@ -366,8 +366,13 @@ impl Backend for NbdDisk {
         let until = Instant::now() + SNAPSHOT_TIMEOUT;
         session
             .client
-            .call(Command::Snapshot { number }, None, Some(until))
+            .call(Command::Snapshot { number, replaces }, None, Some(until))
             .map(drop)
+    }
+
+    fn awaits_storage_since(&self, time: Instant) -> bool {
+        self.session()
+            .is_ok_and(|session| session.client.awaits_storage_since(time))
     }
 
     fn read_at(&self, out: &mut [u8], at: u64) -> io::Result<()> {

@@ -180,6 +180,13 @@ impl ReconnectingClient {
         self.0.state().status.clone()
     }
 
+    /// Whether this is a served disk without a connection, or with an unanswered request that began by `time`.
+    pub fn awaits_storage_since(&self, time: Instant) -> bool {
+        let state = self.0.state();
+        let waits = |connection: &Connection| connection.is_stalled_at(time + STALL_TIMEOUT);
+        self.0.export.is_served() && !state.closed && state.connection.as_ref().is_none_or(waits)
+    }
+
     /// Ends all waits.
     pub fn close(&self) {
         let mut state = self.0.state();
@@ -379,7 +386,7 @@ impl Shared {
         {
             self.wake();
         }
-        let error = match connection.is_stalled() {
+        let error = match connection.is_stalled_at(Instant::now()) {
             true => "is on storage that does not answer".to_owned(),
             false => String::new(),
         };
@@ -411,7 +418,9 @@ impl Shared {
         let mut state = self.state();
         let cookie = loop {
             if let Some(connection) = state.usable_connection() {
-                let stalls_at = self.stalls_at().filter(|_| until.is_none());
+                // The guest's writes wait for a snapshot, even after its caller has given up.
+                let delays_guest = until.is_none() || matches!(command, Command::Snapshot { .. });
+                let stalls_at = self.stalls_at().filter(|_| delays_guest);
                 connection.choose_reader(None);
                 break connection.push(command, data, Recipient::Caller(caller), stalls_at);
             }

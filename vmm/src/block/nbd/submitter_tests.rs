@@ -13,6 +13,7 @@ use vmm_sys_util::eventfd::EventFd;
 use self::servers::Server;
 use super::connection::LONE_BATCHES_MIN;
 use super::submitter::IN_FLIGHT_BYTES_MAX;
+use super::wire::Command;
 use super::{DiskOnExport, NbdDisk};
 use crate::block::backend::Backend;
 use crate::block::fence::FencingToken;
@@ -262,8 +263,7 @@ fn the_event_the_timeout_and_closing_end_a_wait_for_a_hung_server() {
     assert!(disk.read_at(&mut [0; PAGE], 0).is_err());
 }
 
-#[test]
-fn a_served_disk_grows_before_a_write_and_reports_a_stall() {
+fn served() -> (Server, NbdDisk) {
     let (server, mut disk) = opened();
     disk.disk_on_export.token = None;
     disk.export = Endpoint::Served(ServedDisk {
@@ -272,6 +272,31 @@ fn a_served_disk_grows_before_a_write_and_reports_a_stall() {
     });
     disk.probe().unwrap();
     disk.acquire().unwrap();
+    (server, disk)
+}
+
+#[test]
+fn a_served_disk_awaits_its_storage_until_a_timed_out_snapshot_is_answered() {
+    let (server, disk) = served();
+    let before = Instant::now() - Duration::from_millis(1);
+    server.hang(true);
+    let command = Command::Snapshot {
+        number: 7,
+        replaces: false,
+    };
+    let client = &disk.session().unwrap().client;
+    let error = client.call(command, None, Some(Instant::now())).unwrap_err();
+    assert_eq!(error.kind(), ErrorKind::TimedOut);
+    let failed = Instant::now();
+    assert!(disk.awaits_storage_since(failed));
+    assert!(!disk.awaits_storage_since(before), "later requests do not count");
+    server.hang(false);
+    await_that(|| !disk.awaits_storage_since(failed));
+}
+
+#[test]
+fn a_served_disk_grows_before_a_write_and_reports_a_stall() {
+    let (server, disk) = served();
     let mut queue = Queue::new(&disk, &[]);
     queue.run(Write, 0..1, PAGE, Err(WouldBlock));
     disk.write_at(&[0; PAGE], 0).unwrap();

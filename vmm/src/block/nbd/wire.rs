@@ -9,7 +9,7 @@ pub use drover_proto::nbd::handshake::{
     CAN_FLUSH, CAN_MULTI_CONN, CAN_READ_ONLY, CAN_TRIM, CAN_WRITE_ZEROES, take,
 };
 use drover_vmm_config::served::{
-    ACQUIRE, Figure, GROW, HOLDS_WRITES, RELEASE, SNAPSHOT, TELLS_REPLACED, TOKEN_BYTES,
+    ACQUIRE, Figure, GROW, HOLDS_WRITES, RELEASE, REPLACES, SNAPSHOT, TELLS_REPLACED, TOKEN_BYTES,
 };
 
 const REQUEST: u32 = 0x2560_9513;
@@ -51,8 +51,8 @@ pub enum Command {
     Release,
     /// Grows a served disk.
     Grow { bytes: u64 },
-    /// Takes a snapshot of a served disk.
-    Snapshot { number: u64 },
+    /// Takes a snapshot of a served disk, possibly in place of an existing one.
+    Snapshot { number: u64, replaces: bool },
     /// Measures a served disk.
     Measure { figure: Figure, at: u64 },
 }
@@ -79,7 +79,7 @@ impl Command {
             Self::AcquireAndTell => (ACQUIRE, HOLDS_WRITES | TELLS_REPLACED, 0, TOKEN_BYTES),
             Self::Release => (RELEASE, 0, 0, 0),
             Self::Grow { bytes } => (GROW, 0, bytes, 0),
-            Self::Snapshot { number } => (SNAPSHOT, 0, number, 0),
+            Self::Snapshot { number, replaces } => (SNAPSHOT, if replaces { REPLACES } else { 0 }, number, 0),
             Self::Measure { figure, at } => (figure as u16, 0, at, 0),
             Self::Flush => (3, 0, 0, 0),
             Self::Trim { at, len } => (4, 0, at, len),
