@@ -27,6 +27,8 @@ use crate::sys::time::boottime_ns;
 
 /// Most threads of engines. Those of ended backups remain, with their buffers, while a disk's storage hangs.
 const ENGINES_MAX: usize = 4;
+/// Interval at which a backup checks whether Ceph has answered.
+const STALL_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// The backup in progress.
 struct Active {
@@ -201,6 +203,10 @@ impl Machine {
         let (began, instant) = (Instant::now(), task.request.instant.clone());
         info!(instant, base = task.request.base, "taking a backup");
         let sent = self.take_backup(&task);
+        let sent = sent.map_err(|fault| match self.is_due_to_stall(&fault) {
+            true => interrupted(&fault.message),
+            false => fault,
+        });
         let result = self.backup_ended(&task, sent);
         drop(task);
         self.core().backups.engines -= 1;
@@ -214,6 +220,12 @@ impl Machine {
     fn take_backup(&self, task: &Task) -> Result<(), ApiError> {
         let vm = self.built();
         task.start_scratch_writer()?;
+        // During a stall, each attempt would freeze and pause the guest, and then fail.
+        let requested = Instant::now();
+        while self.awaits_storage_since(requested) {
+            task.stop().check()?;
+            std::thread::sleep(STALL_POLL_INTERVAL);
+        }
         self.freeze_for_backup(task)?;
         let near_pause = flush_before_pause(vm.io_gate(), LimitHolder::Backup, || task.stop().check())?;
         drover_failpoints::pause_point("backup.before_pause");
