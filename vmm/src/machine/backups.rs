@@ -220,9 +220,11 @@ impl Machine {
     fn take_backup(&self, task: &Task) -> Result<(), ApiError> {
         let vm = self.built();
         task.start_scratch_writer()?;
-        // During a stall, each attempt would freeze and pause the guest, and then fail.
+        // During a stall, each attempt would freeze and pause the guest, and then fail. Other disks are not awaited, because
+        // their pools may be lost without the backup's job noticing.
         let requested = Instant::now();
-        while self.awaits_storage_since(requested) {
+        let is_stalled = |(_, disk): &(u32, Arc<Disk>)| disk.awaits_storage_since(requested);
+        while task.disks.iter().any(is_stalled) {
             task.stop().check()?;
             std::thread::sleep(STALL_POLL_INTERVAL);
         }

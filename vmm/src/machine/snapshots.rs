@@ -126,7 +126,7 @@ impl Machine {
     }
 
     /// Whether one of the VM's disks has waited for Ceph since `time`.
-    pub(super) fn awaits_storage_since(&self, time: Instant) -> bool {
+    fn awaits_storage_since(&self, time: Instant) -> bool {
         let disks = self.built().devices().manager.disks();
         disks.values().any(|disk| disk.awaits_storage_since(time))
     }
