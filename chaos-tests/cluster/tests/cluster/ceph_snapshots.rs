@@ -6,6 +6,7 @@ use drover_chaos_cluster::points::{
     AFTER_NAMING, AFTER_RESTORE_COPY, BEFORE_NAMING, BEFORE_SNAPSHOT, DISK_FROZEN,
 };
 use drover_chaos_cluster::process::{find, kill_all};
+use drover_proto::Code;
 use drover_proto::v1::{SnapshotPhase, VmDisk, VmState};
 
 use super::ceph::{POOL, await_writes, boot_on, with_pool};
@@ -13,9 +14,6 @@ use super::scratch::{ctl, ctl_fails, shell};
 use super::snapshots::{SNAPSHOTS, stop};
 use super::volumes::with_volume;
 use super::*;
-
-/// Longer than a VMM waits for an RBD snapshot.
-const SNAPSHOT_STALL: std::time::Duration = std::time::Duration::from_secs(18);
 
 fn cluster_and_ceph() -> Option<(Cluster, Ceph)> {
     let is_possible = fetch_or_skip() && require(&[Capability::QemuUtils]);
@@ -60,6 +58,17 @@ fn assert_ends_as(cluster: &Cluster, name: &str, phase: SnapshotPhase) {
         "{name}: paused for {} us, {:?}",
         snapshot.paused_us, snapshot.reason
     );
+}
+
+/// Waits until the VMM has given up an attempt at its snapshot, because Ceph does not answer.
+fn await_stalled_snapshot(cluster: &Cluster) {
+    await_some("the snapshot to stall", || {
+        let vmm = cluster.vmms(VM).into_iter().find(|vmm| vmm.runs());
+        match vmm.and_then(|vmm| vmm.info.snapshot?.reason) {
+            Some(reason) if reason.code == Code::PoolStalled.as_str() => Ok(()),
+            other => Err(format!("{other:?}")),
+        }
+    });
 }
 
 /// Waits until the restored guest writes; it must not have booted.
@@ -319,7 +328,7 @@ fn a_failure_leaves_a_complete_snapshot_or_nothing() {
     take_until(&cluster, "outage", DISK_FROZEN);
     ceph.pause(true);
     cluster.release(DISK_FROZEN);
-    std::thread::sleep(SNAPSHOT_STALL);
+    await_stalled_snapshot(&cluster);
     ceph.pause(false);
     assert_ends_as(&cluster, "outage", SnapshotPhase::Ready);
     super::ceph::await_pool(&cluster, POOL, "");
