@@ -2,15 +2,16 @@
 
 #![allow(dead_code, reason = "each test binary uses its part")]
 
-use std::io::{Read, Write};
+use std::io::{BufRead, BufReader, Read, Write};
 use std::net::{Shutdown, TcpListener, TcpStream};
-use std::os::unix::net::UnixStream;
+use std::os::unix::net::{UnixListener, UnixStream};
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::sync::{Arc, Condvar, Mutex, MutexGuard};
 use std::time::{Duration, Instant};
 
 use drover_capabilities::{Capability, require};
+use drover_vmm_config::served::{SNAPSHOT, SOCKET};
 
 /// All that this server offers but to be read only: flush, trim, zeroes, and several connections.
 pub const FLAGS: u16 = 1 | 1 << 2 | 1 << 5 | 1 << 6 | 1 << 8;
@@ -26,6 +27,10 @@ struct Content {
     request_bytes_max: Option<u32>,
     /// Nothing is answered.
     hangs: bool,
+    /// The next snapshot request sets `hangs`.
+    hangs_at_snapshot: bool,
+    /// The flags of the snapshot requests so far.
+    snapshot_flags: Vec<u16>,
     /// After so many more requests it crashes, having done the last without an answer.
     crashes_in: Option<u32>,
     /// Crashes so far: a connection ends with the one that it began under.
@@ -76,6 +81,26 @@ impl Server {
 
     pub fn uri(&self) -> String {
         format!("nbd://127.0.0.1:{}/data", self.port)
+    }
+
+    /// Offers the export as a served disk on an agent's socket in `folder`, and returns the disk's path. The disk must have no
+    /// fence and must not be measured, because the replies to those requests lack their data.
+    pub fn serve_as_agent(&self, folder: &Path) -> String {
+        self.set_flags(FLAGS & !(1 << 2)); // A served disk needs no flush.
+        let (listener, port) = (UnixListener::bind(folder.join(SOCKET)).unwrap(), self.port);
+        std::thread::spawn(move || {
+            for near in listener.incoming() {
+                let near = near.unwrap();
+                // After the disk's name, the client waits for the greeting.
+                BufReader::new(&near).read_line(&mut String::new()).unwrap();
+                let far = TcpStream::connect(("127.0.0.1", port)).unwrap();
+                far.set_nodelay(true).unwrap();
+                let (near_too, far_too) = (near.try_clone().unwrap(), far.try_clone().unwrap());
+                std::thread::spawn(move || copy(near, far));
+                std::thread::spawn(move || copy(far_too, near_too));
+            }
+        });
+        format!("agent:{}/ceph1/data/1.rw", folder.display())
     }
 
     fn content(&self) -> MutexGuard<'_, Content> {
@@ -134,6 +159,16 @@ impl Server {
         self.content.1.notify_all();
     }
 
+    /// Hangs from the next snapshot request on.
+    pub fn hang_at_snapshot(&self) {
+        self.content().hangs_at_snapshot = true;
+    }
+
+    /// The flags of the snapshot requests so far.
+    pub fn snapshot_flags(&self) -> Vec<u16> {
+        self.content().snapshot_flags.clone()
+    }
+
     /// Answers the next `requests` only when it has all of them, the last one first.
     pub fn reverse_replies(&self, requests: usize) {
         self.content().reversed = requests;
@@ -178,6 +213,14 @@ impl Server {
             stream.read_exact(&mut data)?;
             let mut content = self.content();
             content.requests += 1;
+            if kind == SNAPSHOT {
+                content
+                    .snapshot_flags
+                    .push(u16::from_be_bytes([head[4], head[5]]));
+                if std::mem::take(&mut content.hangs_at_snapshot) {
+                    content.hangs = true;
+                }
+            }
             while content.hangs && content.crashes == crashes {
                 content = self.content.1.wait(content).unwrap();
             }

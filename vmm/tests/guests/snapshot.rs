@@ -15,6 +15,7 @@ use drover_proto::v1::{
 use drover_proto::{ApiError, Code};
 use drover_vmm::machine::Machine;
 use drover_vmm::sys::time::{NS_PER_S, boottime_ns};
+use drover_vmm_config::served::REPLACES;
 use rustix::mount::{
     FsMountFlags, FsOpenFlags, MountAttrFlags, fsconfig_create, fsconfig_set_string, fsmount, fsopen,
 };
@@ -25,7 +26,9 @@ use crate::common::{
     World, assert_intact, await_console, await_info, await_state, grant, has_seconds, incoming, listen_addr,
     seconds, send, text,
 };
+use crate::journal::{await_growth, newest};
 use crate::running::Process;
+use crate::servers::Server;
 
 /// The disk's slot: nothing else is on the bus.
 const SLOT: u32 = 1;
@@ -222,6 +225,43 @@ fn a_snapshot_of_only_disks_has_an_intact_journal_while_the_guest_keeps_writing(
     let booted = world.machine("host1", 2, |config| busy(config, &path));
     grant(&booted);
     assert_goes_on(&booted);
+}
+
+#[test]
+fn a_stalled_snapshot_is_retaken_once_its_storage_has_answered() {
+    needs_snapshots!();
+    let (world, server) = (World::new(), Server::start(4 << 20));
+    let (path, folder) = (server.serve_as_agent(world.path()), folder(&world, "s1"));
+    let machine = world.machine("host1", 1, |config| {
+        // With fewer ticks, the guest waits for its disk much longer than the VMM waits for the snapshot.
+        config["cmdline"] = "own=16M hot=4M rate=2000 disk=journal hz=20".into();
+        config["disks"] = json!([{ "path": path }]);
+    });
+    grant(&machine);
+    await_growth(&machine, 0);
+    let mut request = request("s1", &folder, &[SLOT]);
+    // Without a file, the disk's storage takes the snapshot.
+    request.disks[0].path.clear();
+
+    server.hang_at_snapshot();
+    machine.take_snapshot(&request).unwrap();
+    let stalled = ended(&machine);
+    assert_eq!(stalled.stage(), SnapshotStage::Failed, "{stalled:?}");
+    assert_eq!(stalled.reason.unwrap().code, Code::PoolStalled.as_str());
+    let refusal = machine.take_snapshot(&request).unwrap_err();
+    assert_eq!(refusal.code, Code::PoolStalled, "{refusal}");
+    let written = newest(&assert_goes_on(&machine), "disk_seq");
+    assert_eq!(server.snapshot_flags(), [0]);
+
+    // The server answers in order, so new writes show that it has answered all requests from the stall.
+    server.hang(false);
+    await_growth(&machine, written);
+    machine.take_snapshot(&request).unwrap();
+    done(&machine);
+    assert_eq!(server.snapshot_flags(), [0, REPLACES]);
+    assert!(folder.join("manifest").exists());
+    assert_goes_on(&machine);
+    machine.destroy(None);
 }
 
 #[test]
