@@ -33,6 +33,9 @@ const ACTIVATE: &str = include_str!("../../../../deploy/ceph/activate.sh");
 const UDEV_RULES: &str = include_str!("../../../../deploy/ceph/disks.rules");
 /// Clients stall for less time if the monitor stops last.
 const AFTER_MONITOR: &str = "\n[Unit]\nAfter=ceph-mon.target\n";
+/// After an OSD has stopped, I/O resumes only when the monitors have committed another map. If this monitor left before that,
+/// clients would also wait for its lease to expire and for an election. Asking Ceph instead would take longer than this pause.
+const LATE_STOP: &str = "ExecStop=-/bin/sleep 5\n";
 /// Where distributions have the OSDs' plug-ins. Debian 13's default is a relative path.
 const CLASS_DIRS: [&str; 3] = [
     "/usr/lib/x86_64-linux-gnu/rados-classes",
@@ -60,9 +63,9 @@ pub fn write(setup: &Setup) -> Result<()> {
     install("/etc/udev/rules.d/95-drover-ceph.rules", 0o644, UDEV_RULES)?;
     // A host without udev does not need the rule.
     let _ = tools::run(&["udevadm", "control", "--reload", "--timeout", "2"]);
-    for (kind, order) in [("mon", ""), ("mgr", AFTER_MONITOR), ("osd", AFTER_MONITOR)] {
+    for (kind, extra) in [("mon", LATE_STOP), ("mgr", AFTER_MONITOR), ("osd", AFTER_MONITOR)] {
         let path = format!("/etc/systemd/system/ceph-{kind}@.service.d/drover.conf");
-        install(&path, 0o644, &format!("{UNIT}{order}"))?;
+        install(&path, 0o644, &format!("{UNIT}{extra}"))?;
     }
     systemctl(&["daemon-reload"])
 }
