@@ -60,24 +60,24 @@ const RESTIC: Package = ["restic", "restic", "restic"];
 const QEMU_UTILS: Package = ["qemu-utils", "qemu-img", "qemu-img"];
 
 /// Without these some tests of the default tier are skipped or fail.
-const TO_TEST: [Package; 7] = [
+const TO_TEST: [Package; 8] = [
     ["acpica-tools", "acpica-tools", "acpica"],
     QEMU_UTILS,
     ["xfsprogs", "xfsprogs", "xfsprogs"],
     ["cpio", "cpio", "cpio"],
     ["curl", "curl", "curl"],
+    ["fdisk", "util-linux", "util-linux"],
     ["ca-certificates", "", ""],
     ["python3-venv", "", ""],
 ];
 
 /// Without these some tests of the other tiers are skipped.
-const TO_TEST_ALL: [Package; 15] = [
+const TO_TEST_ALL: [Package; 14] = [
     DPKG_DEV,
     RESTIC,
     ["rclone", "rclone", "rclone"],
     ["openssh-client", "openssh-clients", "openssh"],
     ["chromium", "chromium", "chromium"],
-    ["fdisk", "util-linux", "util-linux"],
     ["lz4", "", ""],
     ["mmdebstrap", "", ""],
     ["ovmf", "", ""],
