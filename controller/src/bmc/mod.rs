@@ -6,6 +6,7 @@
 //! | --- | --- |
 //! | `switch`, `evidence` | switch one host; decide when it is off |
 //! | `hearing` | whether this leader is in contact with enough hosts to switch one off |
+//! | `quorum` | whether the controllers can do without the host's machine |
 //! | `identity` | verify that each reading is from the host's own system |
 //! | `checks` | check regularly that each BMC can switch its host off |
 //! | `driver`, `redfish` | the BMC interface; its Redfish implementation |
@@ -15,6 +16,7 @@ mod driver;
 mod evidence;
 mod hearing;
 mod identity;
+mod quorum;
 mod redfish;
 mod switch;
 
@@ -140,7 +142,7 @@ async fn execute_off(
 /// Switches the host off and returns its previous power state.
 ///
 /// # Errors
-/// `bmc_failed`: the power state is unknown. `cancelled`: no VM needs the switch-off now. Otherwise the order is invalid,
+/// `bmc_failed`: the power state is unknown, or the machine must stay on. `cancelled`: no VM needs the switch-off now. Otherwise the order is invalid,
 /// or this controller does not lead.
 async fn switch_off(
     consensus: &Consensus,
@@ -172,6 +174,8 @@ async fn switch_off(
         }
         before = switch::first_reading(&*bmc, &verifier).await?;
     }
+    let members = consensus.status().members;
+    consensus.read(|state| quorum::check(&members, state.hosts(), host))?;
     tracing::warn!(host, url = order.url, "host is lost with VMs, switching it off");
     let entry = Kind::OrderSwitchOff(OrderSwitchOff {
         host: order.login.host.clone(),
