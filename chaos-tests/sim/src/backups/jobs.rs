@@ -42,10 +42,11 @@ pub async fn run(
     observer: Observer<'_>,
 ) -> Outcome {
     let working = async {
+        create_temporary_files(storage, job).await?;
         store::request(50).await?;
         match job.work.as_ref().expect("the controllers have the same version") {
             Work::Take(order) => take(storage, job, order, vmm).await,
-            Work::Read(order) => read(storage, job, &order.backup).await,
+            Work::Read(order) => read(job, &order.backup).await,
             Work::Maintain(order) => maintain(job, order).await,
         }
     };
@@ -173,16 +174,26 @@ fn temporary_file(volume: &Volume) -> PathBuf {
     folder_of(&volume.pool).join(&volume.name).join(name)
 }
 
-async fn read(storage: &dyn Storage, job: &BackupJob, backup: &str) -> Outcome {
-    let unusable = |error: io::Error| ApiError::new(Code::DiskUnusable, error.to_string());
-    let _lock = shared_lock(job).await?;
-    store::find(&key_of(job), |saved| saved.backup.id == backup)
-        .ok_or_else(|| ApiError::new(Code::BackupNotFound, "the backup was deleted"))?;
+fn unusable(error: &io::Error) -> ApiError {
+    ApiError::new(Code::DiskUnusable, error.to_string())
+}
+
+/// A restore creates the files of all volumes before it waits for the store.
+async fn create_temporary_files(storage: &dyn Storage, job: &BackupJob) -> Result<(), ApiError> {
     for volume in filled_by(job) {
         storage.check_pool(&volume.pool).await?;
         fs::create_dir_all(folder_of(&volume.pool).join(&volume.name))
             .and_then(|()| File::create(temporary_file(volume))?.set_len(volume.size_bytes))
-            .map_err(unusable)?;
+            .map_err(|error| unusable(&error))?;
+    }
+    Ok(())
+}
+
+async fn read(job: &BackupJob, backup: &str) -> Outcome {
+    let _lock = shared_lock(job).await?;
+    store::find(&key_of(job), |saved| saved.backup.id == backup)
+        .ok_or_else(|| ApiError::new(Code::BackupNotFound, "the backup was deleted"))?;
+    for _ in filled_by(job) {
         transfer().await?;
         check_space(Code::DiskUnusable)?;
     }
@@ -190,10 +201,10 @@ async fn read(storage: &dyn Storage, job: &BackupJob, backup: &str) -> Outcome {
         let pool = folder_of(&volume.pool);
         let file = volumes::path(&pool, volume);
         if !file.exists() {
-            fs::rename(temporary_file(volume), file).map_err(unusable)?;
+            fs::rename(temporary_file(volume), file).map_err(|error| unusable(&error))?;
         }
         if let Some(identity) = volume.identity(CLUSTER_ID) {
-            identity::write(&pool, volume, &identity).map_err(unusable)?;
+            identity::write(&pool, volume, &identity).map_err(|error| unusable(&error))?;
         }
     }
     Ok(BackupJobResult::default())
