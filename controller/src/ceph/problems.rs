@@ -425,11 +425,11 @@ pub(super) fn of_services(record: &CephCluster, reading: &Reading) -> Vec<CephPr
             warning("flags_set", message, remedy)
         });
     }
-    if !map.nodown.is_empty() {
+    if let Some(remedy) = reading.group_nodown_remedy() {
         problems.push(warning(
             "flags_set",
             format!("the flag nodown hides failures of {}", map.nodown.join(", ")),
-            format!("run `ceph osd unset-group nodown {}`", map.nodown.join(" ")),
+            format!("run `{remedy}`"),
         ));
     }
     let unrecorded = map

@@ -134,14 +134,23 @@ impl Reading {
 
     /// Whether dead OSDs stay up in the map, and so count as copies in all answers.
     pub(super) fn hides_failures(&self) -> bool {
-        self.nodown_remedy().is_some()
+        self.has_global_nodown() || !self.map.nodown.is_empty()
+    }
+
+    fn has_global_nodown(&self) -> bool {
+        self.map.flags.iter().any(|flag| flag == "nodown")
     }
 
     /// The command that clears the flag `nodown`, if it is set anywhere.
     pub(super) fn nodown_remedy(&self) -> Option<String> {
-        if self.map.flags.iter().any(|flag| flag == "nodown") {
+        if self.has_global_nodown() {
             return Some("ceph osd unset nodown".to_owned());
         }
+        self.group_nodown_remedy()
+    }
+
+    /// The command that clears the flag `nodown` of single OSDs, hosts and device classes, if any has it.
+    pub(super) fn group_nodown_remedy(&self) -> Option<String> {
         let flagged = &self.map.nodown;
         (!flagged.is_empty()).then(|| format!("ceph osd unset-group nodown {}", flagged.join(" ")))
     }
