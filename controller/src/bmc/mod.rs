@@ -119,7 +119,14 @@ async fn execute_off(
             .is_some_and(|bmc| bmc.ordered)
     });
     let result = match switch_off(consensus, bmcs, hears, order, since_ms).await {
-        Err(fault) if !matches!(fault.code, Code::BmcFailed | Code::Cancelled) => return Err(fault),
+        Err(fault)
+            if !matches!(
+                fault.code,
+                Code::BmcFailed | Code::ControllerNeeded | Code::Cancelled
+            ) =>
+        {
+            return Err(fault);
+        }
         result => result,
     };
     // Older feature levels do not record in the state that the host must be switched on again.
@@ -142,8 +149,8 @@ async fn execute_off(
 /// Switches the host off and returns its previous power state.
 ///
 /// # Errors
-/// `bmc_failed`: the power state is unknown, or the machine must stay on. `cancelled`: no VM needs the switch-off now. Otherwise the order is invalid,
-/// or this controller does not lead.
+/// `bmc_failed`: the power state is unknown. `controller_needed`: the machine must stay on. `cancelled`: no VM needs the
+/// switch-off now. Otherwise the order is invalid, or this controller does not lead.
 async fn switch_off(
     consensus: &Consensus,
     bmcs: &dyn Bmcs,

@@ -6,12 +6,12 @@
 use drover_proto::v1::{Host, Member};
 use drover_proto::{ApiError, Code};
 
-use crate::machine_ip::machine_ip;
+use crate::machine_ip::{host_ips, identifying_ip};
 
 /// Checks that a quorum remains without the machine of host `name`.
 ///
 /// # Errors
-/// `bmc_failed`: that machine has a working controller, and too few others would remain.
+/// `controller_needed`: that machine has a working controller, and too few others would remain.
 pub(super) fn check<'a>(
     members: &[Member],
     hosts: impl Iterator<Item = &'a Host>,
@@ -41,10 +41,10 @@ pub(super) fn check<'a>(
         return Ok(());
     }
     let message = format!(
-        "the controller {} works on the same machine, and the cluster would have no quorum without it; check the agent of {name}",
+        "the controller {} works on the same machine, and the cluster would have no quorum without it",
         needed.name
     );
-    Err(ApiError::new(Code::BmcFailed, message))
+    Err(ApiError::new(Code::ControllerNeeded, message))
 }
 
 /// Orders the scheduled power cuts: by their time, and then by the host's name.
@@ -53,14 +53,10 @@ fn turn(host: &Host) -> (u64, &str) {
     (since_ms, host.spec.as_ref().map_or("", |spec| &spec.name))
 }
 
-/// Whether the controller has one of the host's addresses. A loopback address does not identify a machine.
+/// Whether the controller has one of the host's addresses.
 fn runs_on(member: &Member, host: &Host) -> bool {
-    let (Some(spec), Some(ip)) = (&host.spec, machine_ip(&member.addr)) else {
-        return false;
-    };
-    let addrs = [&spec.agent_addr, &spec.migration_ip];
-    let ips = addrs.into_iter().chain(&spec.witness_addrs);
-    !ip.is_loopback() && ips.filter_map(|addr| machine_ip(addr)).any(|own| own == ip)
+    let mut ips = host.spec.iter().flat_map(host_ips);
+    identifying_ip(&member.addr).is_some_and(|ip| ips.any(|own| own == ip))
 }
 
 #[cfg(test)]

@@ -200,8 +200,13 @@ impl Tx<'_> {
         (bmc.switching_off_ms, bmc.ordered) = (0, false);
         bmc.problem = end.reason.as_ref().map(bounded);
         if let Some(why) = &end.reason {
+            let remedy = if why.code == Code::ControllerNeeded.as_str() {
+                "Leave it on, and repair its agent".to_owned()
+            } else {
+                format!("After it is off, run `ctl host confirm-off {name}`")
+            };
             let message = format!(
-                "{name} could not be switched off: {}. After it is off, run `ctl host confirm-off {name}`",
+                "{name} could not be switched off: {}. {remedy}",
                 bounded(why).message
             );
             self.host_event("host.not_switched_off", name, message);

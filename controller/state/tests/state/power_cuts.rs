@@ -121,6 +121,25 @@ fn vm_writing_to_a_folder_pool_waits_for_an_immediate_power_cut() {
 }
 
 #[test]
+fn nobody_is_advised_to_switch_off_a_machine_that_the_quorum_needs() {
+    for (code, remedy) in [
+        (
+            Code::BmcFailed,
+            "After it is off, run `ctl host confirm-off host1`",
+        ),
+        (Code::ControllerNeeded, "Leave it on, and repair its agent"),
+    ] {
+        let mut lost = Lost::with(&["default"]);
+        lost.c.ok(lost.end(Some(code)));
+        let mut events = lost.c.state.events_after(0, usize::MAX);
+        let event = events
+            .find(|event| event.kind == "host.not_switched_off")
+            .unwrap();
+        assert!(event.message.ends_with(remedy), "{event:?}");
+    }
+}
+
+#[test]
 fn a_guest_without_a_lease_delays_the_power_cut() {
     for (disk, fails_over) in [("ceph", true), ("default", false)] {
         let lost = Lost::at(SELECTIVE_FENCING, &[disk], &["alone"]);

@@ -6,7 +6,7 @@ use std::net::IpAddr;
 use drover_proto::v1::Member;
 use drover_state::State;
 
-use crate::machine_ip::machine_ip;
+use crate::machine_ip::{host_ips, identifying_ip};
 
 /// Minimum number of machines needed to tolerate the loss of one.
 pub(super) const MACHINES_MIN: usize = 3;
@@ -21,22 +21,14 @@ pub(super) struct Machines<'a> {
 
 impl<'a> Machines<'a> {
     pub(super) fn new(state: &'a State, members: &'a [Member]) -> Self {
-        let mut daemons: Vec<(&'a str, Vec<&'a String>)> = Vec::new();
-        for spec in state.hosts().filter_map(|host| host.spec.as_ref()) {
-            let addrs = [&spec.agent_addr, &spec.migration_ip]
-                .into_iter()
-                .chain(&spec.witness_addrs);
-            daemons.push((spec.name.as_str(), addrs.collect()));
-        }
-        daemons.extend(
-            members
-                .iter()
-                .map(|member| (member.name.as_str(), vec![&member.addr])),
-        );
+        let specs = state.hosts().filter_map(|host| host.spec.as_ref());
+        let hosts = specs.map(|spec| (spec.name.as_str(), host_ips(spec).collect()));
+        let controllers = members
+            .iter()
+            .map(|member| (member.name.as_str(), Vec::from_iter(identifying_ip(&member.addr))));
         let mut names: BTreeMap<IpAddr, &'a str> = BTreeMap::new();
         let mut distinct = BTreeSet::new();
-        for (name, addrs) in daemons {
-            let ips: Vec<IpAddr> = addrs.into_iter().filter_map(|addr| ip_of(addr)).collect();
+        for (name, ips) in hosts.chain(controllers) {
             let name = ips.iter().find_map(|ip| names.get(ip).copied()).unwrap_or(name);
             for ip in ips {
                 names.entry(ip).or_insert(name);
@@ -51,12 +43,7 @@ impl<'a> Machines<'a> {
 
     /// The name of the machine on which the daemon `name` listens at `addr`.
     pub(super) fn of(&self, name: &'a str, addr: Option<&String>) -> &'a str {
-        let machine = addr.and_then(|addr| self.names.get(&ip_of(addr)?).copied());
+        let machine = addr.and_then(|addr| self.names.get(&identifying_ip(addr)?).copied());
         machine.unwrap_or(name)
     }
-}
-
-/// The IP address in `ip` or `ip:port`, unless it is a loopback address.
-fn ip_of(addr: &str) -> Option<IpAddr> {
-    machine_ip(addr).filter(|ip| !ip.is_loopback())
 }
