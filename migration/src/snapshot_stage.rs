@@ -91,8 +91,6 @@ struct Snapshot {
 pub enum Began {
     /// The snapshot was started by this call.
     Now,
-    /// The snapshot had failed with `pool_stalled`, and was started again by this call.
-    Again,
     /// The id is that of the latest snapshot, which is in progress or has ended.
     AlreadyKnown,
 }
@@ -158,7 +156,7 @@ impl Snapshots {
             paused_us: 0,
             is_quiesced: false,
         });
-        Ok(if attempt == 1 { Began::Now } else { Began::Again })
+        Ok(Began::Now)
     }
 
     /// Cancels the snapshot `id`. Returns whether the snapshot could still be cancelled.
@@ -416,12 +414,13 @@ mod tests {
     #[test]
     fn a_stalled_snapshot_begins_again_a_limited_number_of_times() {
         let mut snapshots = Snapshots::default();
-        for (began, code) in [
-            (Began::Now, Code::PoolStalled),
-            (Began::Again, Code::PoolStalled),
-            (Began::Again, Code::SnapshotFailed),
+        for (is_retake, code) in [
+            (false, Code::PoolStalled),
+            (true, Code::PoolStalled),
+            (true, Code::SnapshotFailed),
         ] {
-            assert_eq!(snapshots.begin("s1"), Ok(began));
+            assert_eq!(snapshots.awaits_retake("s1"), is_retake);
+            assert_eq!(snapshots.begin("s1"), Ok(Began::Now));
             assert_eq!(snapshots.begin("s1"), Ok(Began::AlreadyKnown));
             assert!(!snapshots.report().unwrap().quiesced);
             snapshots.set_quiesced();

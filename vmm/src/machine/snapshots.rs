@@ -82,17 +82,17 @@ impl Machine {
             return Ok(());
         }
         task.check(self.check_changeable(core)?)?;
+        task.is_retake = core.snapshots.newest.awaits_retake(&request.id);
         // The agent's own requests may be answered while a disk still stalls, and each attempt pauses the guest.
-        if core.snapshots.newest.awaits_retake(&request.id)
+        if task.is_retake
             && let Some(ended_at) = core.snapshots.ended_at
             && self.awaits_storage_since(ended_at)
         {
             let message = format!("snapshot {} waits until Ceph answers the VM's disks", request.id);
             return Err(ApiError::new(Code::PoolStalled, message));
         }
-        match core.snapshots.newest.begin(&request.id)? {
-            Began::AlreadyKnown => return Ok(()),
-            began => task.is_retake = began == Began::Again,
+        if core.snapshots.newest.begin(&request.id)? == Began::AlreadyKnown {
+            return Ok(());
         }
         self.interrupt_backup(core, "a snapshot is being taken");
         core.snapshots.queue = Some(task.queue.clone());
