@@ -8,6 +8,7 @@
 
 mod cable;
 mod cgroups;
+mod janitor;
 mod kernel;
 mod packages;
 mod ports;
@@ -16,6 +17,7 @@ pub mod releases;
 mod userfaultfd;
 
 pub use cable::Cable;
+pub use janitor::Janitor;
 pub use ports::reserved_addr;
 use programs::installed;
 

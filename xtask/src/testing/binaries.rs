@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use serde_json::Value;
 
-use super::job::{Job, Load};
+use super::job::Job;
 use super::leftovers::Scratch;
 use super::process::{Exited, Slot};
 use super::suites::Entry;
@@ -57,8 +57,7 @@ impl Test {
     pub fn job(&self, entry: Entry) -> Job<'_> {
         Job::new(&self.id, entry.load, move |slot| {
             let mut command = self.command();
-            // Clusters share the temporary folder, where they find the remains of earlier ones.
-            if entry.load != Load::Light {
+            if !entry.has_own_tmpdir {
                 return judge(slot, &command, entry.timeout);
             }
             let parent = std::env::temp_dir();

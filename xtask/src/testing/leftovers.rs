@@ -5,10 +5,15 @@ use std::io::{self, ErrorKind};
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 
+use drover_capabilities::Janitor;
+
 const CGROUP_MOUNT: &str = "/sys/fs/cgroup";
 
-/// The temporary folder of one test. Dropping it removes all its content.
-pub struct Scratch(PathBuf);
+/// The temporary folder of one test. It is removed with its content when it is dropped, or when the runner is killed.
+pub struct Scratch {
+    folder: PathBuf,
+    _janitor: Janitor,
+}
 
 impl Scratch {
     /// The name is short, because the path of a socket has at most 107 bytes.
@@ -19,7 +24,10 @@ impl Scratch {
                 Err(error) if error.kind() == ErrorKind::AlreadyExists => continue,
                 created => created?,
             }
-            let scratch = Self(folder);
+            let scratch = Self {
+                _janitor: Janitor::start([&folder])?,
+                folder,
+            };
             // The mode of `/tmp`, for processes that change their user.
             fs::set_permissions(scratch.path(), Permissions::from_mode(0o1777))?;
             return Ok(scratch);
@@ -28,15 +36,7 @@ impl Scratch {
     }
 
     pub fn path(&self) -> &Path {
-        &self.0
-    }
-}
-
-impl Drop for Scratch {
-    fn drop(&mut self) {
-        if let Err(error) = fs::remove_dir_all(&self.0) {
-            eprintln!("cannot remove {}: {error}", self.0.display());
-        }
+        &self.folder
     }
 }
 

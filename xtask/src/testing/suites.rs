@@ -53,6 +53,9 @@ pub struct Entry {
     /// A test that takes longer is killed and fails. It detects hangs and measures nothing. It must be short enough to
     /// expire before the deadline of CI, where a hang would only count as not run.
     pub timeout: Duration,
+    /// Whether each test gets a `TMPDIR` that is removed afterwards. Clusters share the temporary folder instead, where they
+    /// find the remains of earlier ones.
+    pub has_own_tmpdir: bool,
 }
 
 impl Entry {
@@ -61,7 +64,13 @@ impl Entry {
             prefix,
             load,
             timeout: minutes(6),
+            has_own_tmpdir: matches!(load, Load::Light),
         }
+    }
+
+    const fn with_own_tmpdir(mut self) -> Self {
+        self.has_own_tmpdir = true;
+        self
     }
 
     const fn timeout_minutes(mut self, count: u64) -> Self {
@@ -538,7 +547,7 @@ pub const SUITES: &[Suite] = &[
         name: "backup-stores",
         tier: Tier::Rotating,
         minutes: 5,
-        content: Content::Tests(&[Entry::new("drover-backup::", Load::Guest)]),
+        content: Content::Tests(&[Entry::new("drover-backup::", Load::Guest).with_own_tmpdir()]),
     },
     Suite {
         name: "backup",

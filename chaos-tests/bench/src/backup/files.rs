@@ -1,10 +1,9 @@
-//! The benchmark's folders: their size, their page cache, and their removal.
+//! The benchmark's folders: their size and their page cache.
 
 use std::fs::{self, File};
 use std::io::Read;
-use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
-use std::process::{Child, Command, Stdio};
+use std::process::Command;
 use std::time::Instant;
 
 use anyhow::{Context, Result, ensure};
@@ -12,31 +11,6 @@ use nix::sys::statvfs::statvfs;
 use nix::unistd::syncfs;
 
 use crate::interrupt;
-
-/// Removes folders when it is dropped, and also when this process is killed: they may hold many GiB.
-pub struct Janitor(Child);
-
-impl Janitor {
-    /// Starts a shell that waits for the end of its input. It has its own process group, so that Ctrl-C does not end it.
-    pub fn start(folders: &[&Path]) -> Result<Self> {
-        // The first attempt may meet files of processes that are still being killed.
-        let script = r#"read line; rm -rf -- "$@" || { sleep 2; rm -rf -- "$@"; }"#;
-        let mut command = Command::new("sh");
-        command.args(["-c", script, "sh"]).args(folders).process_group(0);
-        command
-            .stdin(Stdio::piped())
-            .stdout(Stdio::null())
-            .stderr(Stdio::null());
-        command.spawn().map(Self).context("starting sh")
-    }
-}
-
-impl Drop for Janitor {
-    fn drop(&mut self) {
-        // This closes its input first.
-        let _ = self.0.wait();
-    }
-}
 
 /// Fails unless the file system of `folder` has room for `bytes`.
 pub fn check_space(folder: &Path, bytes: u64) -> Result<()> {

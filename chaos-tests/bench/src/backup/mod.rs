@@ -28,8 +28,8 @@ mod tracking;
 mod worker;
 
 use anyhow::{Context, Result};
+use drover_capabilities::Janitor;
 
-use self::files::Janitor;
 use self::results::Results;
 use crate::beside::{self, Bench, check_kvm};
 
@@ -103,7 +103,7 @@ pub fn bench(arguments: &Arguments) -> Result<()> {
         Bench::without_vm(&arguments.common)?
     };
     let in_memory = tempfile::tempdir_in("/dev/shm").context("making a folder in /dev/shm")?;
-    let _janitor = Janitor::start(&[bench.folder.path(), in_memory.path()])?;
+    let _janitor = Janitor::start([bench.folder.path(), in_memory.path()]).context("starting sh")?;
     let mut results = Results::new(&bench, arguments);
     for run in 1..=arguments.common.runs {
         if ["full", "increment", "restore", "history"]

@@ -13,7 +13,7 @@ use drover_proto::v1::StoreAccess;
 use tempfile::TempDir;
 
 use crate::common::{SECRET, USER, access};
-use crate::servers::create_bucket;
+use crate::servers::{create_bucket, tied};
 
 const DAEMONS: [&str; 3] = ["ceph-mon", "ceph-osd", "radosgw"];
 /// Unpacked even if they are installed, so that all are of one version and in one place.
@@ -145,7 +145,7 @@ ms mon client mode = crc
         let (program, arguments) = line.split_once(' ').unwrap();
         let libraries = std::env::join_paths(LIBRARIES.map(|folder| self.root.join(folder)));
         let log = File::options().create(true).append(true).open(self.path("log"));
-        let mut command = Command::new(program);
+        let mut command = tied(program);
         command
             .args(arguments.split(' '))
             .current_dir(self.folder.path())
@@ -161,7 +161,11 @@ ms mon client mode = crc
     }
 
     fn run(&self, line: &str) {
-        let status = self.command(&format!("timeout 120 {line}")).status().unwrap();
+        // A killed `timeout` would leave its program running.
+        let status = self
+            .command(&format!("timeout 120 setpriv --pdeathsig KILL {line}"))
+            .status()
+            .unwrap();
         assert!(status.success(), "{line}: {}", self.log());
     }
 

@@ -1,8 +1,10 @@
 //! Starts test servers: rclone, SeaweedFS, proxies that inject failures, and a server with scripted responses.
 
+use std::ffi::OsStr;
 use std::fs::{self, File};
 use std::io::{self, BufRead, BufReader, Read, Write};
 use std::net::{Shutdown, SocketAddr, TcpListener, TcpStream};
+use std::os::unix::process::ExitStatusExt;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::sync::Arc;
@@ -10,7 +12,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::thread;
 use std::time::{Duration, Instant};
 
-use drover_capabilities::reserved_addr;
+use drover_capabilities::{Capability, Janitor, require, reserved_addr};
 use drover_http::{Client, Proxies};
 use drover_proto::v1::StoreAccess;
 use hyper::Request;
@@ -20,13 +22,20 @@ use tempfile::TempDir;
 
 use crate::common::{SECRET, USER, access};
 
+/// A command whose process the kernel kills when the calling thread ends, so that it does not outlive a killed test.
+pub fn tied(program: impl AsRef<OsStr>) -> Command {
+    let mut command = Command::new("setpriv");
+    command.args(["--pdeathsig", "KILL"]).arg(program);
+    command
+}
+
 /// A test server process and its data folder. The process is killed on drop.
 pub struct Server {
     child: Child,
     pub addr: SocketAddr,
     folder: TempDir,
-    /// Sockets that the server creates outside of its folder.
-    sockets: Vec<String>,
+    /// Removes the sockets that the server creates outside of its folder.
+    janitor: Option<Janitor>,
 }
 
 impl Server {
@@ -43,7 +52,7 @@ impl Server {
             child,
             addr,
             folder,
-            sockets: Vec::new(),
+            janitor: None,
         };
         server.wait_until(|| TcpStream::connect(addr).is_ok());
         server
@@ -71,7 +80,7 @@ impl Server {
     /// Like [`Self::rest`], with the store in the folder `team` of `data`.
     pub fn rest_in(data: &Path, options: &[&str]) -> (Self, StoreAccess) {
         let (addr, folder) = (reserved_addr(), tempfile::tempdir().expect("a folder"));
-        let mut command = Command::new(on_path("rclone").expect("rclone is installed"));
+        let mut command = tied(on_path("rclone").expect("rclone is installed"));
         command
             .args(["serve", "restic", "--user", USER, "--pass", SECRET])
             .arg(data);
@@ -90,7 +99,7 @@ impl Server {
             let help = Command::new(rclone).args(["serve", "--help"]).output();
             help.is_ok_and(|help| String::from_utf8_lossy(&help.stdout).contains(" s3 "))
         });
-        let mut command = Command::new(installed.unwrap_or_else(|| from_conda("rclone", "rclone")));
+        let mut command = tied(installed.unwrap_or_else(|| from_conda("rclone", "rclone")));
         command.args(["serve", "s3"]).arg(data).args(options);
         command.args([format!("--auth-key={USER},{SECRET}"), format!("--addr={addr}")]);
         (
@@ -108,7 +117,7 @@ impl Server {
             "actions": ["Admin", "Read", "Write", "List"],
         }]});
         fs::write(folder.path().join("s3.json"), identities.to_string()).expect("a file");
-        let mut command = Command::new(on_path("weed").unwrap_or_else(|| from_conda("seaweedfs", "weed")));
+        let mut command = tied(on_path("weed").unwrap_or_else(|| from_conda("seaweedfs", "weed")));
         command.args([
             "server",
             "-dir=.",
@@ -146,8 +155,9 @@ impl Server {
             command.arg(format!("-{option}={port}"));
             sockets.extend(option.split_once('.').map(|(service, _)| socket(service, port)));
         }
+        let janitor = Janitor::start(sockets).expect("sh starts");
         let mut server = Self::start(&mut command, addr, folder);
-        server.sockets = sockets;
+        server.janitor = Some(janitor);
         server.wait_until(|| create_bucket(addr, object_lock_days > 0));
         let mut store = access(&format!("s3:http://{addr}/vms/site"));
         store.store.get_or_insert_default().object_lock_days = object_lock_days;
@@ -159,9 +169,7 @@ impl Drop for Server {
     fn drop(&mut self) {
         let _ = self.child.kill();
         let _ = self.child.wait();
-        for socket in &self.sockets {
-            let _ = fs::remove_file(socket);
-        }
+        drop(self.janitor.take());
     }
 }
 
@@ -336,4 +344,12 @@ pub fn scripted(answer: impl Fn(&str) -> (u16, String) + Send + 'static) -> Sock
         }
     });
     addr
+}
+
+#[test]
+fn a_server_that_is_not_dropped_ends_with_its_test() {
+    if require(&[Capability::Rclone]) {
+        let (mut server, _) = thread::spawn(|| Server::rest(&[])).join().unwrap();
+        assert_eq!(server.child.wait().unwrap().signal(), Some(libc::SIGKILL));
+    }
 }
