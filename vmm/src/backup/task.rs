@@ -5,6 +5,7 @@ use std::fs::File;
 use std::os::fd::OwnedFd;
 use std::os::unix::fs::FileTypeExt;
 use std::sync::Arc;
+use std::time::{Duration, Instant};
 
 use drover_backup_protocol::DISK_BYTES_MAX;
 use drover_backup_protocol::stream::{DiskHeader, Extent};
@@ -22,6 +23,8 @@ use crate::run::gate::IoGate;
 
 /// Longest name of an instant, in bytes.
 const INSTANT_BYTES_MAX: usize = 128;
+/// Interval at which a backup checks whether Ceph has answered. It polls because no single event covers all disks and [`Stop`].
+const STALL_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// A requested backup, checked as far as possible without affecting the guest.
 pub(crate) struct Task {
@@ -104,6 +107,18 @@ impl Task {
         spawned
             .map(drop)
             .map_err(|error| interrupted(&format!("its thread cannot be started: {error}")))
+    }
+
+    /// Waits until Ceph has answered the requests so far of the backup's disks, or the backup is stopped. The VM's other disks
+    /// are not awaited, because their pools may be lost without the backup's job noticing.
+    pub fn await_storage(&self) -> Result<(), ApiError> {
+        let requested = Instant::now();
+        let is_stalled = |(_, disk): &(u32, Arc<Disk>)| disk.awaits_storage_since(requested);
+        while self.disks.iter().any(is_stalled) {
+            self.stop().check()?;
+            std::thread::sleep(STALL_POLL_INTERVAL);
+        }
+        Ok(())
     }
 
     /// Makes this moment the instant, and observes the disks from now on. Does no IO. No request may be in progress.

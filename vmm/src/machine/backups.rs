@@ -27,8 +27,6 @@ use crate::sys::time::boottime_ns;
 
 /// Most threads of engines. Those of ended backups remain, with their buffers, while a disk's storage hangs.
 const ENGINES_MAX: usize = 4;
-/// Interval at which a backup checks whether Ceph has answered.
-const STALL_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// The backup in progress.
 struct Active {
@@ -220,14 +218,8 @@ impl Machine {
     fn take_backup(&self, task: &Task) -> Result<(), ApiError> {
         let vm = self.built();
         task.start_scratch_writer()?;
-        // During a stall, each attempt would freeze and pause the guest, and then fail. Other disks are not awaited, because
-        // their pools may be lost without the backup's job noticing.
-        let requested = Instant::now();
-        let is_stalled = |(_, disk): &(u32, Arc<Disk>)| disk.awaits_storage_since(requested);
-        while task.disks.iter().any(is_stalled) {
-            task.stop().check()?;
-            std::thread::sleep(STALL_POLL_INTERVAL);
-        }
+        // During a stall, each attempt would freeze and pause the guest, and then fail.
+        task.await_storage()?;
         self.freeze_for_backup(task)?;
         let near_pause = flush_before_pause(vm.io_gate(), LimitHolder::Backup, || task.stop().check())?;
         drover_failpoints::pause_point("backup.before_pause");

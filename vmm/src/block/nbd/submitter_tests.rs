@@ -1,11 +1,17 @@
 //! Submitters against a server on a real socket.
 #![allow(unsafe_code, reason = "a transfer names its memory by address")]
 
+use std::collections::BTreeMap;
 use std::io::ErrorKind::{self, WouldBlock};
 use std::ops::Range;
+use std::os::fd::OwnedFd;
+use std::os::unix::net::UnixStream;
+use std::path::Path;
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use drover_proto::nbd::{Export, TAIL_BYTES};
+use drover_proto::v1::BeginBackupRequest;
 use drover_vmm_config::served::{Endpoint, ServedDisk};
 use vm_memory::MmapRegion;
 use vmm_sys_util::eventfd::EventFd;
@@ -15,7 +21,9 @@ use super::connection::LONE_BATCHES_MIN;
 use super::submitter::IN_FLIGHT_BYTES_MAX;
 use super::wire::Command;
 use super::{DiskOnExport, NbdDisk};
+use crate::backup::{Task, interrupted};
 use crate::block::backend::Backend;
+use crate::block::disk::Disk;
 use crate::block::fence::FencingToken;
 use crate::block::submit::Direction::{self, Read, Write};
 use crate::block::submit::{Buffers, IN_FLIGHT_MAX, Submitter, Transfer};
@@ -275,10 +283,8 @@ fn served() -> (Server, NbdDisk) {
     (server, disk)
 }
 
-#[test]
-fn a_served_disk_awaits_its_storage_until_a_timed_out_snapshot_is_answered() {
-    let (server, disk) = served();
-    let before = Instant::now() - Duration::from_millis(1);
+/// Makes the server hang, and leaves a snapshot request unanswered.
+fn stall(server: &Server, disk: &NbdDisk) {
     server.hang(true);
     let command = Command::Snapshot {
         number: 7,
@@ -287,6 +293,41 @@ fn a_served_disk_awaits_its_storage_until_a_timed_out_snapshot_is_answered() {
     let client = &disk.session().unwrap().client;
     let error = client.call(command, None, Some(Instant::now())).unwrap_err();
     assert_eq!(error.kind(), ErrorKind::TimedOut);
+}
+
+#[test]
+fn a_backup_awaits_its_own_stalled_disks_until_it_is_stopped() {
+    let [(server, stalled), (_other_server, healthy)] = [served(), served()];
+    stall(&server, &stalled);
+    let stalled_at = Instant::now();
+    let shared = |disk| Arc::new(Disk::on_nbd(disk, Path::new("disk"), false, ""));
+    let disks = BTreeMap::from([(1, shared(stalled)), (2, shared(healthy))]);
+    let backup_of = |slots: &[u32]| {
+        let request = BeginBackupRequest {
+            instant: "first".into(),
+            slots: slots.to_vec(),
+            ..BeginBackupRequest::default()
+        };
+        let (_worker, socket) = UnixStream::pair().unwrap();
+        let passed: Vec<OwnedFd> = vec![socket.into(), tempfile::tempfile().unwrap().into()];
+        Task::new(request, disks.clone(), Arc::default(), passed).unwrap()
+    };
+    backup_of(&[2]).await_storage().unwrap();
+
+    let (stopped, cause) = (backup_of(&[1, 2]), interrupted("the test has ended it"));
+    stopped.stop().set(cause.clone());
+    assert_eq!(stopped.await_storage().unwrap_err().message, cause.message);
+
+    server.hang(false);
+    backup_of(&[1, 2]).await_storage().unwrap();
+    assert!(!disks[&1].awaits_storage_since(stalled_at));
+}
+
+#[test]
+fn a_served_disk_awaits_its_storage_until_a_timed_out_snapshot_is_answered() {
+    let (server, disk) = served();
+    let before = Instant::now() - Duration::from_millis(1);
+    stall(&server, &disk);
     let failed = Instant::now();
     assert!(disk.awaits_storage_since(failed));
     assert!(!disk.awaits_storage_since(before), "later requests do not count");
