@@ -250,6 +250,8 @@ impl Replies {
 struct Server<'a> {
     disk: Disk<'a>,
     writable: bool,
+    /// See [`serve_with_indexes`].
+    index_prefix: Option<&'a str>,
     replies: Arc<Replies>,
 }
 
@@ -328,9 +330,19 @@ impl Server<'_> {
             TRIM => self.disk.change(|image| image.discard(at, len)),
             WRITE_ZEROES => self.disk.change(|image| image.write_zeroes(at, len)),
             GROW => self.disk.grow(at),
-            SNAPSHOT => self
-                .disk
-                .snapshot(&format!("s{at}"), request.flags & REPLACES != 0),
+            SNAPSHOT => {
+                let name = format!("s{at}");
+                let taken = self.disk.snapshot(&name, request.flags & REPLACES != 0);
+                let is_taken = taken.is_ok();
+                // Reply first, because the guest's writes wait for the reply.
+                let sent = self
+                    .replies
+                    .send_result(cookie, (kind, at, len), taken.map(|()| out));
+                if is_taken && let Err(error) = self.remove_if_orphaned(&name) {
+                    warn!(snapshot = name, "cannot check or remove an RBD snapshot: {error}");
+                }
+                return sent;
+            }
             _ => {
                 let figure = Figure::of(kind).ok_or_else(protocol_error)?;
                 let measured = match figure {
@@ -346,6 +358,18 @@ impl Server<'_> {
         };
         self.replies
             .send_result(cookie, (kind, at, len), done.map(|()| out))
+    }
+
+    /// Removes a new snapshot whose index is gone. A stall can delay a request until after its snapshot's removal.
+    fn remove_if_orphaned(&self, snapshot: &str) -> io::Result<()> {
+        let Some(prefix) = self.index_prefix else {
+            return Ok(());
+        };
+        let index = format!("{prefix}{snapshot}");
+        if self.disk.image().pool.open(&index, false)?.is_some() {
+            return Ok(());
+        }
+        self.disk.change(|image| image.remove_snapshot(snapshot))
     }
 
     /// Executes requests until the queue is closed.
@@ -411,6 +435,19 @@ pub fn serve_in(
     writable: bool,
     unpin: &(dyn Fn() -> io::Result<()> + Sync),
 ) -> io::Result<()> {
+    serve_with_indexes(stream, (settings, layout), name, writable, unpin, None)
+}
+
+/// [`serve_in`] that keeps a new snapshot only if its index exists: the image named `index_prefix` plus the snapshot's name.
+/// Without a prefix, all snapshots are kept.
+pub fn serve_with_indexes(
+    stream: &UnixStream,
+    (settings, layout): (&Settings, &Layout),
+    name: &str,
+    writable: bool,
+    unpin: &(dyn Fn() -> io::Result<()> + Sync),
+    index_prefix: Option<&str>,
+) -> io::Result<()> {
     let (watched, removing) = (stream.try_clone()?, Arc::new(Mutex::new(())));
     let awaited = removing.clone();
     thread::Builder::new().spawn(move || exit_after_hangup(&watched, &awaited))?;
@@ -432,6 +469,7 @@ pub fn serve_in(
     let server = Server {
         disk,
         writable,
+        index_prefix,
         replies: Arc::new(Replies {
             stream: stream.try_clone()?,
             sending: Mutex::default(),

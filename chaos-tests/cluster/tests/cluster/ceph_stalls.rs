@@ -174,15 +174,39 @@ fn a_disk_that_is_opened_during_a_stall_works_afterwards() {
     assert_eq!(first.read(), 5);
 }
 
+const SNAPSHOT: u16 = 0x4403;
+
+/// A writer that has acquired the image `disk`. Only the snapshot `s7` has an index.
+fn writer_with_index(cluster: &Cluster, ceph: &Ceph) -> Writer {
+    ceph.run(&format!("rbd create --size 1M {RBD_POOL}/disksnapshot_s7"));
+    let mut writer = Writer::of(cluster, ceph, "disk");
+    assert_eq!(writer.acquire(1), 1);
+    writer
+}
+
+#[test]
+fn a_snapshot_request_that_is_executed_after_the_removal_leaves_nothing() {
+    let Some((cluster, ceph)) = with_image() else {
+        return;
+    };
+    let mut writer = writer_with_index(&cluster, &ceph);
+    for number in [7, 8] {
+        writer.send_at((SNAPSHOT, 0), number, 0, &[]);
+        writer.reply(0).unwrap();
+    }
+    // The process executes this request after it has checked both snapshots.
+    assert_eq!(writer.acquire(1), 1);
+    let listed = ceph.run(&format!("rbd snap ls --all {RBD_POOL}/disk"));
+    assert!(listed.contains("s7") && !listed.contains("s8"), "{listed}");
+}
+
 #[test]
 fn a_retaken_snapshot_replaces_the_one_that_a_stall_has_delayed() {
-    const SNAPSHOT: u16 = 0x4403;
     const REPLACES: u16 = 1 << 13;
     let Some((cluster, ceph)) = with_image() else {
         return;
     };
-    let mut writer = Writer::of(&cluster, &ceph, "disk");
-    assert_eq!(writer.acquire(1), 1);
+    let mut writer = writer_with_index(&cluster, &ceph);
     writer.write(1).unwrap();
     ceph.pause(true);
     for flags in [REPLACES, 0, REPLACES] {

@@ -59,7 +59,15 @@ pub fn serve(order: &str) -> io::Result<()> {
         prefix,
     });
     let unpin = || pool.as_ref().map_or(Ok(()), |pool| pool.unpin(&image));
-    drover_rbd::serve_in(&stream, (&settings, &layout), &image, writable, &unpin)
+    let index_prefix = pool.as_ref().map(|pool| pool.index(""));
+    drover_rbd::serve_with_indexes(
+        &stream,
+        (&settings, &layout),
+        &image,
+        writable,
+        &unpin,
+        index_prefix.as_deref(),
+    )
 }
 
 /// Listens in the data folder, whose lock the caller must hold, and returns the accept task. Also removes the

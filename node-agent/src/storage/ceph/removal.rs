@@ -71,6 +71,10 @@ impl CephPool {
                 pool.remove_snapshot(&image, id)?;
             }
             pool.remove(&index)?;
+            // A delayed request may have created an RBD snapshot meanwhile. From now on its creator finds no index, and removes it.
+            for image in volumes.iter().flat_map(|volume: &String| names_of(volume)) {
+                self.remove_if_orphaned(&pool, &image, id)?;
+            }
             images::remove_all(&pool, &format!("{index}."))?;
             Ok(volumes)
         })
@@ -103,6 +107,14 @@ impl CephPool {
 
     fn has_index(&self, pool: &Pool, id: &str) -> io::Result<bool> {
         pool.open(&self.index(id), false).map(|index| index.is_some())
+    }
+
+    /// Removes the image's RBD snapshot `id` if it has no index.
+    pub(super) fn remove_if_orphaned(&self, pool: &Pool, image: &str, id: &str) -> io::Result<()> {
+        if !self.has_index(pool, id)? && snapshot_ids(pool, image)?.iter().any(|name| name == id) {
+            pool.remove_snapshot(image, id)?;
+        }
+        Ok(())
     }
 
     /// Removes the unreferenced `.removed` images and pins of `contents`, then does the same for their ancestors, and

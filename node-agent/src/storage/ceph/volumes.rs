@@ -574,8 +574,11 @@ impl Backend for CephPool {
             drop(self.open_volume(volume, LOST_WRITER_TIMEOUT)?);
             let image = self.image_of(volume);
             // During a stall the snapshot may have ended, and its VM may have started.
-            self.connect()
-                .and_then(|pool| check(0).and_then(|()| pool.snapshot_idle_image(&image, id)))
+            self.connect().and_then(|pool| {
+                check(0)?;
+                pool.snapshot_idle_image(&image, id)?;
+                self.remove_if_orphaned(&pool, &image, id)
+            })
         } else {
             let fill = |sink: Sink<'_>| {
                 let read = from.read_content(volume, &|data, at| check(at).and_then(|()| sink(data, at)));
