@@ -5,7 +5,7 @@
 //! ```
 //!
 //! A keeper extends leases after a majority has heard it. The leader declares a host down only after a majority has not
-//! heard it for a whole lease. ARCHITECTURE.md explains why these two rules keep a VM from running twice.
+//! heard it for a whole lease. docs/internals/witnesses.md explains why these two rules keep a VM from running twice.
 
 mod links;
 mod server;
