@@ -8,7 +8,7 @@ use std::fmt;
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 
-use drover_pki::{KnownServers, TlsFiles};
+use drover_pki::{KnownServers, TlsFiles, controller_dns};
 use serde::Deserialize;
 
 use crate::failure::{CliError, Exit, Result};
@@ -55,6 +55,8 @@ pub enum Identity {
         token: Token,
         /// The controllers' certificates.
         servers: KnownServers,
+        /// The DNS name to ask for. `None`: the host in each address.
+        server_name: Option<String>,
     },
     /// Not at all: this machine joins the cluster of these controllers.
     Newcomer(KnownServers),
@@ -132,6 +134,20 @@ impl Context {
             CliError::new(Exit::Usage, "context", message)
         })
     }
+
+    /// A context for a token on a machine that has the cluster's `ca`. It asks for the controllers' own certificates,
+    /// because that CA does not issue the ones that they show to browsers.
+    pub fn with_cluster_ca(controllers: Vec<String>, ca: &Path, token: &str) -> Result<Self> {
+        let invalid = |what: String| CliError::new(Exit::Usage, "context", what);
+        Ok(Self {
+            controllers,
+            identity: Identity::Token {
+                token: Token::new(token).map_err(|what| invalid(format!("${TOKEN_VAR}: {what}")))?,
+                servers: servers(&Some(ca.to_owned()), &[]).map_err(invalid)?,
+                server_name: Some(controller_dns(None)),
+            },
+        })
+    }
 }
 
 impl ContextFile {
@@ -179,6 +195,7 @@ impl ContextFile {
                 Identity::Token {
                     token: Token::new(&text)?,
                     servers: servers(&self.tls.ca.map(|ca| folder.join(ca)), &self.tls.fingerprints)?,
+                    server_name: None,
                 }
             }
             _ => return Err("\"tls.cert\" and \"tls.key\" need each other".to_owned()),

@@ -58,7 +58,9 @@ pub(super) fn channels(context: &Context) -> Result<Vec<Channel>> {
             };
             addrs.map(channel).collect()
         }
-        Identity::Token { servers, .. } => {
+        Identity::Token {
+            servers, server_name, ..
+        } => {
             let channel = |addr: &String| {
                 let host = addr
                     .parse::<Authority>()
@@ -67,8 +69,9 @@ pub(super) fn channels(context: &Context) -> Result<Vec<Channel>> {
                 let port = endpoint_port(addr).unwrap_or(HTTPS_PORT);
                 let at = format!("{host}:{port}");
                 let dial = move || dial_within(at.clone(), CONNECT_TIMEOUT);
+                let name = server_name.as_deref().unwrap_or(host.trim_matches(['[', ']']));
                 servers
-                    .channel(&endpoint("http", addr)?, host.trim_matches(['[', ']']), dial)
+                    .channel(&endpoint("http", addr)?, name, dial)
                     .map_err(|error| wrong(addr, error.to_string()))
             };
             addrs.map(channel).collect()

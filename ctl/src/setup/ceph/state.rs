@@ -8,12 +8,10 @@ use drover_proto::v1::{
     CephCluster, CephClusterStatus, CephDaemon, CephIdentity, JoinCephRequest, JoinCephResponse,
 };
 use drover_proto::{Code, rpc};
-use serde_json::json;
-use tempfile::NamedTempFile;
 
 use crate::client::{CHECK_TIMEOUT, Client, RetryPolicy};
 use crate::commands::{Global, Session};
-use crate::context::{Identity, MACHINE_CONTEXT, TOKEN_VAR};
+use crate::context::{Context, Identity, MACHINE_CONTEXT, TOKEN_VAR};
 use crate::failure::{CliError, Exit, Result};
 use crate::output::Output;
 use crate::setup::daemon_files::add_learned;
@@ -143,30 +141,32 @@ impl Setup {
 
 /// Uses the given context, else a token, else root's context. It never chooses a development cluster.
 async fn session(global: &Global, member: &Member) -> Result<Session> {
-    let with_context = |path: &Path| Global {
-        context: Some(path.to_owned()),
-        ..global.clone()
-    };
     if global.context.is_some() {
         return Session::open(global).await;
     }
     let mut own = member.host_context();
     add_learned(&mut own, DATA_DIR);
     if let Identity::Certificate { tls, .. } = &own.identity
-        && std::env::var_os(TOKEN_VAR).is_some_and(|token| !token.is_empty())
+        && let Ok(token) = std::env::var(TOKEN_VAR)
+        && !token.is_empty()
     {
         let addrs = own
             .controllers
             .iter()
             .filter_map(|addr| addr.parse::<SocketAddr>().ok());
-        let controllers: Vec<SocketAddr> = addrs.map(|addr| SocketAddr::new(addr.ip(), API_PORT)).collect();
-        let context = json!({"controllers": controllers, "tls": {"ca": tls.ca.to_string_lossy()}});
-        let file = NamedTempFile::new().map_err(failed("cannot create a temporary file"))?;
-        std::fs::write(file.path(), context.to_string()).map_err(failed(file.path().display()))?;
-        return Session::open(&with_context(file.path())).await;
+        let controllers = addrs.map(|addr| SocketAddr::new(addr.ip(), API_PORT).to_string());
+        let context = Context::with_cluster_ca(controllers.collect(), &tls.ca, &token)?;
+        return Ok(Session {
+            client: Client::new(&context)?,
+            out: global.out(),
+        });
     }
     if Path::new(MACHINE_CONTEXT).exists() {
-        return Session::open(&with_context(Path::new(MACHINE_CONTEXT))).await;
+        let as_root = Global {
+            context: Some(MACHINE_CONTEXT.into()),
+            ..global.clone()
+        };
+        return Session::open(&as_root).await;
     }
     let message = format!(
         "this command needs the role admin, which root has only on controllers; create a token there with `ctl token create` and set ${TOKEN_VAR} here, or use --context"

@@ -80,6 +80,10 @@ pub fn set_up(site: &Site) {
     );
     assert_eq!(osd_uuids(site), uuids);
 
+    // A host without a controller has no other credentials.
+    let with_token = "DROVER_TOKEN=$(ctl token create storage) ctl ceph join";
+    assert_has(&site.on("node2").run(with_token), "osd.1 is up on node2");
+
     let host = site.admin().json("ctl host show node1 -o json");
     let reserved_mib = host["ceph"]["memory_mib"].as_u64().expect("a storage host");
     assert!(reserved_mib > 0);
