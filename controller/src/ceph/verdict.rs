@@ -57,13 +57,20 @@ pub(super) fn judge(record: &CephCluster, reading: &Reading, host: &str) -> Verd
         && staying.count() * 2 <= monitors.len()
     {
         let lack = format!("the monitors have no quorum without {host}");
-        return Verdict::No(
-            match down_elsewhere(record, reading, host).find(|daemon| !daemon.is_osd()) {
-                Some(down) => format!("{} is down; start it, because {lack}", with_host(&down)),
-                None if record.managed => format!("{lack}; run `ctl ceph join --monitor` on another host"),
-                None => format!("{lack}; add a monitor on another machine"),
-            },
-        );
+        let down =
+            down_elsewhere(record, reading, host).find(|daemon| !daemon.is_osd() && !daemon.is_leaving());
+        let leaving = record.monitors().find(|monitor| monitor.is_leaving());
+        return Verdict::No(match (down, leaving) {
+            (Some(down), _) => format!("{} is down; start it, because {lack}", with_host(&down)),
+            (None, Some(leaving)) => format!(
+                "{lack} until {} is removed; see `ctl ceph status`",
+                with_host(leaving)
+            ),
+            (None, None) if record.managed => {
+                format!("{lack}; run `ctl ceph join --monitor` on another host")
+            }
+            (None, None) => format!("{lack}; add a monitor on another machine"),
+        });
     }
     if record.managed && reading.map.managers == [host] {
         return Verdict::No(format!(

@@ -78,6 +78,18 @@ fn a_needed_monitor_or_manager_blocks_the_drain() {
 }
 
 #[test]
+fn a_drain_names_a_leaving_monitor_instead_of_asking_to_start_or_add_one() {
+    for in_quorum in [true, false] {
+        let mut world = World::with_host1_drained();
+        world.map.monitors[2].in_quorum = in_quorum;
+        world.apply(Kind::RemoveHost(message!(RemoveHostRequest, name: "host3")));
+        world.run(20);
+        let reason = world.drain("host1").reason.as_ref().unwrap();
+        assert_contains(&reason.message, "until mon.host3 on host3 is removed");
+    }
+}
+
+#[test]
 fn the_quiet_period_restarts_after_a_flap_a_failed_call_or_an_election() {
     for (cause, seconds) in [("flap", 18), ("failed call", 18), ("election", 16)] {
         let mut world = World::managed();
