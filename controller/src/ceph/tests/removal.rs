@@ -103,6 +103,21 @@ fn a_disk_is_purged_when_it_is_safe_to_destroy_and_the_purge_is_retried() {
 }
 
 #[test]
+fn a_removal_that_has_lost_its_replacement_advises_to_cancel() {
+    let mut world = World::managed();
+    world.map.osds.push(new_osd(4, 3));
+    world.run(15);
+    world.apply(Kind::RemoveCephDisk(request("")));
+    for (is_up, advice) in [(true, "wait;"), (false, "host3:osd.3 --cancel")] {
+        world.osd(4).up = is_up;
+        world.run(15);
+        let problems = world.status().problems;
+        let removal = problems.iter().find(|problem| problem.code == "removal_waits");
+        assert_contains(&removal.unwrap().remedy, advice);
+    }
+}
+
+#[test]
 fn a_cancelled_removal_sends_no_planned_change_and_undoes_a_late_one() {
     let mut world = World::managed();
     world.apply(Kind::RemoveCephDisk(request("")));
