@@ -179,6 +179,21 @@ impl Reading {
         rest.clone().filter(|monitor| monitor.in_quorum).count() * 2 > rest.count()
     }
 
+    /// Whether the monitors have a quorum without `host`, once `monitor` is removed from the map.
+    pub(super) fn spares_host_after_removing(
+        &self,
+        record: &CephCluster,
+        monitor: &CephDaemon,
+        host: &str,
+    ) -> bool {
+        let is_on_host = |name: &str| record.monitors().any(|own| own.host == host && own.id == name);
+        let rest = self.map.monitors.iter().filter(|other| other.name != monitor.id);
+        let working = rest
+            .clone()
+            .filter(|other| other.in_quorum && !is_on_host(&other.name));
+        working.count() * 2 > rest.count()
+    }
+
     /// Whether this reading reflects every failure from before `since`.
     pub(super) fn ends_quiet_period(&self, record: &CephCluster, since: Instant) -> bool {
         let grace = match Duration::from_millis(self.map.heartbeat_grace_ms).min(GRACE_MAX) {

@@ -11,7 +11,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
 use drover_proto::ceph::COPIES;
-use drover_proto::v1::{CephAction, CephCluster, CephDaemon, CephPhase, CephQuestion, NoteCeph};
+use drover_proto::v1::{CephAction, CephCluster, CephDaemon, CephPermit, CephPhase, CephQuestion, NoteCeph};
 use drover_state::State;
 use drover_state::limits::CEPH_CHANGES_MAX;
 
@@ -31,7 +31,7 @@ pub(super) enum Obstacle {
     LastCopy,
     /// Ceph does not need the disk, but has not said so for a quiet period yet.
     Confirming,
-    /// A host may go down, or another monitor is being deleted.
+    /// A host that the quorum would need may go down, or another monitor is being deleted.
     Maintenance,
     /// The other monitors would have no quorum.
     Quorum,
@@ -206,7 +206,12 @@ fn monitor_obstacle(
 ) -> Option<Obstacle> {
     reading.is_up(monitor)?;
     let is_other = |other: &CephDaemon| !other.is_osd() && other.id != monitor.id;
-    if state.ceph().permit.is_some() || in_phase(record, CephPhase::Purging).any(is_other) {
+    // The holder's drain may itself wait for this removal, so the permit alone must not prevent it.
+    let needs_holder =
+        |permit: &CephPermit| !reading.spares_host_after_removing(record, monitor, &permit.host);
+    if state.ceph().permit.as_ref().is_some_and(needs_holder)
+        || in_phase(record, CephPhase::Purging).any(is_other)
+    {
         return Some(Obstacle::Maintenance);
     }
     (!reading.has_quorum_after_removing(&[monitor.id.as_str()])).then_some(Obstacle::Quorum)

@@ -59,7 +59,9 @@ pub(super) fn judge(record: &CephCluster, reading: &Reading, host: &str) -> Verd
         let lack = format!("the monitors have no quorum without {host}");
         let down =
             down_elsewhere(record, reading, host).find(|daemon| !daemon.is_osd() && !daemon.is_leaving());
-        let leaving = record.monitors().find(|monitor| monitor.is_leaving());
+        let leaving = record.monitors().find(|monitor| {
+            monitor.is_leaving() && reading.spares_host_after_removing(record, monitor, host)
+        });
         return Verdict::No(match (down, leaving) {
             (Some(down), _) => format!("{} is down; start it, because {lack}", with_host(&down)),
             (None, Some(leaving)) => format!(

@@ -4,7 +4,7 @@ use drover_proto::Code;
 use drover_proto::v1::command::Kind;
 use drover_proto::v1::{CephAction, DrainPhase};
 
-use super::world::{World, assert_contains};
+use super::world::{World, address, assert_contains};
 use crate::ceph::Planner;
 
 impl World {
@@ -78,14 +78,22 @@ fn a_needed_monitor_or_manager_blocks_the_drain() {
 }
 
 #[test]
-fn a_drain_names_a_leaving_monitor_instead_of_asking_to_start_or_add_one() {
+fn a_drain_and_a_monitors_removal_do_not_wait_for_each_other() {
     for in_quorum in [true, false] {
         let mut world = World::with_host1_drained();
         world.map.monitors[2].in_quorum = in_quorum;
         world.apply(Kind::RemoveHost(message!(RemoveHostRequest, name: "host3")));
-        world.run(20);
+        world.run(60);
         let reason = world.drain("host1").reason.as_ref().unwrap();
-        assert_contains(&reason.message, "until mon.host3 on host3 is removed");
+        assert_contains(&reason.message, "run `ctl ceph join --monitor`");
+        assert_eq!(world.map.monitors.len(), 3, "two monitors would need host1");
+
+        let fourth = message!(CephMonitor, name: "host4", address: address(4), in_quorum: true);
+        world.map.monitors.push(fourth);
+        world.run(60);
+        let names: Vec<&String> = world.map.monitors.iter().map(|monitor| &monitor.name).collect();
+        assert_eq!(names, ["host1", "host2", "host4"]);
+        assert_eq!(world.state.ceph().permit.as_ref().unwrap().host, "host1");
     }
 }
 
