@@ -118,8 +118,8 @@ impl Context {
                 Exit::Usage,
                 "context",
                 format!(
-                    "cannot read context {}: {error}; set --context or $DROVER_CONTEXT, or start a development cluster \
-                     with `ctl dev up`",
+                    "cannot read context {}: {error}; run ctl as root on a controller, set --context or $DROVER_CONTEXT, \
+                     or start a development cluster with `ctl dev up`",
                     path.display()
                 ),
             )

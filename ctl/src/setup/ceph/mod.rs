@@ -74,10 +74,9 @@ pub struct JoinArgs {
 }
 
 fn parse_network(text: &str) -> std::result::Result<Cidr, String> {
-    match text.parse::<Cidr>() {
-        Ok(network) if network.is_single() => Err("expected a network, such as 10.0.1.0/24".to_owned()),
-        parsed => parsed.map_err(|fault| fault.message),
-    }
+    let network = text.parse::<Cidr>().ok().filter(|network| !network.is_single());
+    network
+        .ok_or_else(|| "expected a network's first address and prefix length, such as 10.0.1.0/24".to_owned())
 }
 
 /// `ctl ceph join`
