@@ -17,6 +17,8 @@ const PROGRAMS: [&str; 3] = ["drover-controller", "drover-agent", "drover-vmm"];
 /// Ends a test that hangs; it measures nothing.
 const WAIT_TIMEOUT: Duration = Duration::from_secs(300);
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
+/// Lines of each daemon's log that a failed test prints.
+const LOG_LINES: usize = 40;
 
 pub fn await_some<T>(what: &str, mut poll: impl FnMut() -> Result<T, String>) -> T {
     let deadline = Instant::now() + WAIT_TIMEOUT;
@@ -135,6 +137,20 @@ impl Dev {
             .collect()
     }
 
+    /// Prints the cluster's events and the ends of its logs, which are removed with it.
+    fn print_history(&self) {
+        let tail = format!("tail -n {LOG_LINES} */daemon.log");
+        let mut local = Command::new("sh");
+        local.args(["-c", &tail]).current_dir(&self.dir);
+        let mut emulated = self.command("dev exec sh -c");
+        emulated.arg(format!("cat /proc/loadavg; {tail}"));
+        for mut command in [self.command("events"), local, emulated] {
+            if let Ok(output) = command.output() {
+                eprintln!("{}", String::from_utf8_lossy(&output.stdout));
+            }
+        }
+    }
+
     /// Processes that name the folder on their command line.
     fn running(&self) -> Vec<String> {
         let entries = std::fs::read_dir("/proc").unwrap().flatten();
@@ -149,6 +165,9 @@ impl Dev {
 
 impl Drop for Dev {
     fn drop(&mut self) {
+        if std::thread::panicking() {
+            self.print_history();
+        }
         // Only a guard that has ended does not read it.
         let _ = self.guard.stdin.take().map(|mut stdin| stdin.write_all(b"\n"));
         let _ = self.guard.wait();

@@ -24,6 +24,13 @@ fn pids(processes: &[(String, i32)], name: &str) -> Vec<i32> {
     named.map(|(_, pid)| *pid).collect()
 }
 
+/// Field 19 of proc_pid_stat(5). Counting begins after the name, which is field 2.
+fn nice(pid: i32) -> String {
+    let stat = fs::read_to_string(format!("/proc/{pid}/stat")).unwrap();
+    let mut fields = stat.rsplit_once(')').unwrap().1.split_whitespace();
+    fields.nth(19 - 3).unwrap().to_owned()
+}
+
 fn kill(dev: &Dev, names: &[&str]) {
     let (mut line, processes) = ("dev exec kill -9".to_owned(), processes(dev));
     for name in names {
@@ -120,6 +127,8 @@ fn a_vm_survives_a_migration_kills_beside_the_commit_a_drain_and_its_hosts_death
     let mut up = dev.command("dev up --emulate --no-linux --timeout 5m");
     let up = up.env("DROVER_POINTS_DIR", points.path()).output().unwrap();
     assert!(up.status.success(), "{up:?}");
+    let all = processes(&dev);
+    assert_eq!(nice(pids(&all, "emulated machine")[0]), nice(pids(&all, "c1")[0]));
     dev.done("volume create data --size 1M");
     let mut create =
         dev.command("vm create vm1 --image probe --memory 32MiB --disk data --restart on-failure --start");

@@ -49,7 +49,8 @@ pub struct HostSpec {
 pub enum Lifetime {
     /// With the thread that started it, however that ends.
     Starter,
-    /// Never: it has a session of its own.
+    /// Never: it has a session of its own, and the priority of the daemons that run in it. Timers and heartbeats take a fixed
+    /// part of each second there, so a host that loses a third of its processor has almost no time left for starts and migrations.
     Detached,
 }
 
@@ -197,12 +198,15 @@ fn free_port() -> Result<u16, Error> {
 fn spawn(mut command: Command, lifetime: Lifetime) -> io::Result<Child> {
     pin_to_free_processor(&mut command)?;
     let starter = Pid::this();
-    // SAFETY: between fork and exec only async-signal-safe functions may be called. prctl(2), getppid(2)
-    // and setsid(2) are plain system calls; the closure neither allocates nor takes a lock.
+    // SAFETY: between fork and exec only async-signal-safe functions may be called. The closure makes only
+    // plain system calls, and neither allocates nor takes a lock.
     unsafe {
         command.pre_exec(move || {
             match lifetime {
-                Lifetime::Detached => drop(nix::unistd::setsid()?),
+                Lifetime::Detached => {
+                    nix::unistd::setsid()?;
+                    drover_priority::raise();
+                }
                 Lifetime::Starter => {
                     nix::sys::prctl::set_pdeathsig(Signal::SIGKILL)?;
                     // The starter may have ended before that.

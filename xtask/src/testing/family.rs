@@ -78,14 +78,14 @@ fn members(roots: &[u32]) -> Vec<Process> {
 
 /// Kills `root`, unless it is this process, and its descendants.
 ///
-/// Our process group goes first, as with Ctrl-C. The tests' guards are outside of it, and get up to `grace` to remove
-/// their clusters and to restore the machine's settings.
+/// Our process group and that of `root` go first, as with Ctrl-C. The tests' guards are outside of them, and get up to
+/// `grace` to remove their clusters and to restore the machine's settings.
 pub fn kill(root: u32, grace: Duration) {
     let group = Process::read(std::process::id()).map(|own| own.group);
     let mut family = members(&[root]);
     family
         .iter()
-        .filter(|process| Some(process.group) == group)
+        .filter(|process| Some(process.group) == group || process.group == root)
         .for_each(Process::kill);
     let began = Instant::now();
     while family.iter().any(Process::is_alive) && began.elapsed() < grace {

@@ -124,6 +124,8 @@ impl Slot {
     fn wrapped(&self, command: &Command) -> Command {
         let mut wrapped = family::reaper();
         if self.load == Load::Background {
+            // `nice` alone would yield only to this session, and daemons and emulators have their own.
+            drover_priority::run_in_background(&mut wrapped);
             wrapped.args(["nice", "-n", "19"]);
         }
         wrapped.arg(command.get_program()).args(command.get_args());
@@ -168,5 +170,15 @@ mod tests {
         assert_eq!((exited.status.code(), &*exited.output), (Some(3), "word\n/\n"));
         let hung = slot.run(&command("sleep", &["1000"]), Duration::from_secs(1));
         assert_eq!(hung.err().as_deref(), Some("killed at its timeout of 1 s"));
+    }
+
+    #[test]
+    fn a_background_job_yields_to_other_sessions() {
+        let logs = tempfile::tempdir().unwrap();
+        let slot = Slot::new(logs.path(), "lint", Load::Background, None);
+        let session = command("cut", &["-d", " ", "-f", "6", "/proc/self/stat"]);
+        let ours = Command::new("cut").args(session.get_args()).output().unwrap();
+        let theirs = slot.run(&session, Duration::from_secs(600)).unwrap();
+        assert_ne!(theirs.success().unwrap().as_bytes(), ours.stdout);
     }
 }
