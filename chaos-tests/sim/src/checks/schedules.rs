@@ -39,6 +39,14 @@ fn selects(policy: &BackupPolicy, vm: &Vm) -> bool {
     !policy.paused && !vm.deleting && policy.labels.iter().all(|label| labels_of(vm).contains(label))
 }
 
+/// Whether the backup began just before the policy's store was changed.
+fn uses_other_store(state: &State, backup: &OperationRecord, policy: &BackupPolicy) -> bool {
+    let statuses = state.backup_statuses(|_, _| true);
+    statuses
+        .iter()
+        .any(|status| status.operation == backup.id && status.store != policy.store)
+}
+
 impl Schedules {
     /// `begun`: the operations that are new in this state.
     pub(super) fn follow(&mut self, state: &State, begun: &[OperationRecord]) {
@@ -76,7 +84,8 @@ impl Schedules {
             });
             let own = begun
                 .iter()
-                .filter(|one| one.title.ends_with(&format!(" for policy {name}")));
+                .filter(|one| one.title.ends_with(&format!(" for policy {name}")))
+                .filter(|one| is_known || !uses_other_store(state, one, &policy));
             let vms = own
                 .flat_map(|one| &one.subjects)
                 .filter_map(|subject| subject.strip_prefix("vm/"));
