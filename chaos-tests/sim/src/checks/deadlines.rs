@@ -61,6 +61,8 @@ struct Duty {
     epoch: u64,
     /// The VM, and the lost VMs that must run on one host with it.
     group: Vec<String>,
+    /// The hosts that were down when the whole group was last seen lost. The cluster could not choose them for it.
+    down_hosts: Vec<&'static str>,
     began: Duration,
     limit: Duration,
     elapsed: Duration,
@@ -234,6 +236,7 @@ impl Scene<'_> {
             host: host_of(vm).to_owned(),
             epoch: epoch_of(vm),
             group: group.map(|member| spec_of(member).name.clone()).collect(),
+            down_hosts: Vec::new(),
             began: kernel::now(),
             limit: patience + self.timeout_of(host_of(vm)) + FAILOVER_TIME,
             elapsed: Duration::ZERO,
@@ -424,6 +427,22 @@ impl Scene<'_> {
         }
     }
 
+    /// Without room for the whole group, the cluster starts the VMs that fit. They bind the others to their host, even if
+    /// another host returns afterwards that could have taken all.
+    fn follow_group(&self, vm: &Vm, duty: &mut Duty) {
+        let is_lost = |member: &Vm| self.trouble_of(member) == Some(Trouble::DeadHost);
+        let group: Vec<_> = duty.group.iter().filter_map(|name| self.state.vm(name)).collect();
+        let could_take_all = |server: &&Server| {
+            !duty.down_hosts.contains(&server.name) && fit(self.state, &group, server, &[])
+        };
+        if group.iter().all(|member| is_lost(member)) {
+            let names = cluster().servers.iter().map(|server| server.name);
+            duty.down_hosts = names.filter(|name| !self.state.host_is_up(name)).collect();
+        } else if is_lost(vm) && !healthy_hosts(self.state, self.quorum).iter().any(could_take_all) {
+            duty.group.retain(|name| self.state.vm(name).is_some_and(is_lost));
+        }
+    }
+
     /// Returns the duty unless it has ended.
     fn advance(&self, vm: &Vm, mut duty: Duty) -> Option<Duty> {
         let (rule, _) = duty.trouble.rule();
@@ -433,6 +452,7 @@ impl Scene<'_> {
             }
             return None;
         }
+        self.follow_group(vm, &mut duty);
         if !self.applies(vm, &duty) {
             return None;
         }
