@@ -41,7 +41,7 @@ pub(super) fn check<'a>(
         return Ok(());
     }
     let message = format!(
-        "the controller {} works on the same machine, and the cluster would have no quorum without it",
+        "the controller {} works on the same machine, and the cluster would have no quorum without it; leave the machine on, and repair its agent",
         needed.name
     );
     Err(ApiError::new(Code::ControllerNeeded, message))

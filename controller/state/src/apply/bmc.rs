@@ -200,15 +200,11 @@ impl Tx<'_> {
         (bmc.switching_off_ms, bmc.ordered) = (0, false);
         bmc.problem = end.reason.as_ref().map(bounded);
         if let Some(why) = &end.reason {
-            let remedy = if why.code == Code::ControllerNeeded.as_str() {
-                "Leave it on, and repair its agent".to_owned()
-            } else {
-                format!("After it is off, run `ctl host confirm-off {name}`")
-            };
-            let message = format!(
-                "{name} could not be switched off: {}. {remedy}",
-                bounded(why).message
-            );
+            let mut message = format!("{name} could not be switched off: {}", bounded(why).message);
+            let must_stay_on = why.code == Code::ControllerNeeded.as_str();
+            if !(must_stay_on && self.state.feature_level >= SELECTIVE_FENCING) {
+                message = format!("{message}. After it is off, run `ctl host confirm-off {name}`");
+            }
             self.host_event("host.not_switched_off", name, message);
             self.finish_leased_stops(name);
             return Ok(self.host_response(name));

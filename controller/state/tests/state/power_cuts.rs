@@ -122,20 +122,19 @@ fn vm_writing_to_a_folder_pool_waits_for_an_immediate_power_cut() {
 
 #[test]
 fn nobody_is_advised_to_switch_off_a_machine_that_the_quorum_needs() {
-    for (code, remedy) in [
-        (
-            Code::BmcFailed,
-            "After it is off, run `ctl host confirm-off host1`",
-        ),
-        (Code::ControllerNeeded, "Leave it on, and repair its agent"),
+    // Released replicas must store the same text.
+    for (level, code, advises) in [
+        (SELECTIVE_FENCING, Code::BmcFailed, true),
+        (SELECTIVE_FENCING, Code::ControllerNeeded, false),
+        (SELECTIVE_FENCING - 1, Code::ControllerNeeded, true),
     ] {
-        let mut lost = Lost::with(&["default"]);
+        let mut lost = Lost::at(level, &["default"], &[]);
         lost.c.ok(lost.end(Some(code)));
         let mut events = lost.c.state.events_after(0, usize::MAX);
         let event = events
             .find(|event| event.kind == "host.not_switched_off")
             .unwrap();
-        assert!(event.message.ends_with(remedy), "{event:?}");
+        assert_eq!(event.message.contains("confirm-off"), advises, "{event:?}");
     }
 }
 
