@@ -18,6 +18,8 @@ const NAME_CHARS_MAX: usize = 240;
 pub const CLEANUP_GRACE: Duration = Duration::from_secs(20);
 /// Each sample of CPU times reads all of `/proc`, which takes milliseconds.
 const SAMPLE_INTERVAL: Duration = Duration::from_secs(2);
+/// Runs its arguments, and kills its process group at SIGTERM. Ctrl-C does not reach a job in a session of its own.
+const END_GROUP_WITH_PARENT: &str = r#"trap 'kill -KILL 0' TERM; "$@" & wait "$!""#;
 
 /// The place where a job runs.
 pub struct Slot {
@@ -126,6 +128,15 @@ impl Slot {
         if self.load == Load::Background {
             // `nice` alone would yield only to this session, and daemons and emulators have their own.
             drover_priority::run_in_background(&mut wrapped);
+            wrapped.args([
+                "setpriv",
+                "--pdeathsig",
+                "TERM",
+                "sh",
+                "-c",
+                END_GROUP_WITH_PARENT,
+                "sh",
+            ]);
             wrapped.args(["nice", "-n", "19"]);
         }
         wrapped.arg(command.get_program()).args(command.get_args());
@@ -157,6 +168,8 @@ fn watch(root: u32, timeout: Duration, end: &Receiver<()>) -> (bool, Duration) {
 
 #[cfg(test)]
 mod tests {
+    use std::io::{BufRead, BufReader};
+
     use super::*;
     use crate::tool::command;
 
@@ -180,5 +193,22 @@ mod tests {
         let ours = Command::new("cut").args(session.get_args()).output().unwrap();
         let theirs = slot.run(&session, Duration::from_secs(600)).unwrap();
         assert_ne!(theirs.success().unwrap().as_bytes(), ours.stdout);
+    }
+
+    #[test]
+    fn the_children_of_a_background_job_end_with_the_runner() {
+        let logs = tempfile::tempdir().unwrap();
+        let slot = Slot::new(logs.path(), "lint", Load::Background, None);
+        let job = command("sh", &["-c", "(echo started; sleep 60; echo survived) & wait"]);
+        // The kernel treats the end of the starting thread as the parent's death.
+        let runner = std::thread::spawn(move || {
+            let mut child = slot.wrapped(&job).stdout(Stdio::piped()).spawn().unwrap();
+            let mut lines = BufReader::new(child.stdout.take().unwrap()).lines();
+            assert_eq!(lines.next().unwrap().unwrap(), "started");
+            (child, lines)
+        });
+        let (mut child, mut lines) = runner.join().unwrap();
+        assert_eq!(lines.next().transpose().unwrap(), None);
+        child.wait().unwrap();
     }
 }
