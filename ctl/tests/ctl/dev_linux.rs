@@ -35,14 +35,14 @@ fn on_hosts(dev: &Dev, text: &str) -> String {
 }
 
 /// Starts the cluster, and unpacks `tools` with this machine's `program` into the root folder of its hosts.
-fn up(mut tools: Archive, program: &str, options: &str, environment: &[(&str, &str)]) -> Dev {
+fn up(mut tools: Archive, program: &str, environment: &[(&str, &str)]) -> Dev {
     let program = Copied::new(command::find(program).unwrap(), format!("/usr/bin/{program}"));
     add_programs(&mut tools, &[program]).unwrap();
     let file = tempfile::NamedTempFile::new().unwrap();
     std::fs::write(&file, tools.finish()).unwrap();
     let dev = Dev::new();
     let image = format!("--image tools={}", file.path().display());
-    let mut start = dev.command(&format!("dev up --emulate --timeout 20m {image} {options}"));
+    let mut start = dev.command(&format!("dev up --emulate --timeout 20m {image}"));
     let ended = Ended::new(start.envs(environment.iter().copied()).output().unwrap());
     assert_eq!(ended.code, Some(0), "{ended:?}");
     on_hosts(&dev, "tools=$PWD/images/tools; cd /; cpio -idu < $tools");
@@ -115,7 +115,7 @@ fn outrun_nfs_server(uses_threads: bool) {
         &kernel.modules(&["nfsd", "nfsv4", "sch_tbf"]).unwrap(),
     );
     let disk_io = if uses_threads { "threads" } else { "auto" };
-    let dev = up(tools, "tc", "", &[("DROVER_DISK_IO", disk_io)]);
+    let dev = up(tools, "tc", &[("DROVER_DISK_IO", disk_io)]);
     on_hosts(&dev, SERVE_POOL);
     // A check of the pool that began in the server's grace period may not have ended yet.
     await_some("the check of the NFS pool", || {
@@ -204,27 +204,39 @@ fn the_proposed_linux_vm_shows_the_message_of_its_panic() {
     console.wait().unwrap();
 }
 
-/// The commands of the quick start's last section that begin with `start`.
-fn on_page(start: &str) -> String {
+/// The commands of the quick start that begin with `start`.
+fn on_page(start: &str) -> Vec<&'static str> {
     let page = include_str!("../../../docs/getting-started/quickstart.md");
-    let section = page
-        .split("\n## ")
-        .find(|section| section.starts_with("Log in to Linux"));
-    let commands = section
-        .unwrap()
-        .lines()
-        .filter_map(|line| Some(line.split_once("# ")?.1));
-    let mut found = commands.filter(|command| command.starts_with(start));
-    found
-        .next()
-        .unwrap_or_else(|| panic!("the page has no {start}"))
-        .to_owned()
+    let commands = page.lines().filter_map(|line| Some(line.split_once("# ")?.1));
+    commands.filter(|command| command.starts_with(start)).collect()
+}
+
+/// A shell in `home` that has `ctl` for this cluster, and an SSH agent with the file `key`.
+fn terminal(dev: &Dev, home: &Path, line: &str) -> Command {
+    let ctl = dev.command("");
+    let programs = Path::new(ctl.get_program()).parent().unwrap();
+    let ssh =
+        "ssh -F /dev/null -o UserKnownHostsFile=/dev/null -o StrictHostKeyChecking=no -o LogLevel=error ";
+    let line = line.replacen("ssh ", ssh, 1);
+    let mut shell = Command::new("ssh-agent");
+    shell
+        .args(["sh", "-ec", &format!("PATH=$0:$PATH; ssh-add -q key; {line}")])
+        .arg(programs)
+        .current_dir(home)
+        .stdin(Stdio::null());
+    for (name, value) in ctl.get_envs() {
+        match value {
+            Some(value) => shell.env(name, value),
+            None => shell.env_remove(name),
+        };
+    }
+    shell
 }
 
 /// The development cluster has the page's network already, and takes the image from a folder. Its emulated processor needs the
 /// further options.
 #[test]
-fn the_quick_start_ends_with_an_ssh_session_that_survives_a_migration() {
+fn the_quick_start_opens_an_ssh_session_that_survives_a_migration() {
     if !require(&[
         Capability::EmulatedHost,
         Capability::Root,
@@ -243,23 +255,24 @@ fn the_quick_start_ends_with_an_ssh_session_that_survives_a_migration() {
     let image = home.path().join("debian.qcow2");
     let mut convert = Command::new("qemu-img");
     command::output(convert.args(["convert", "-O", "qcow2"]).arg(disk).arg(&image)).unwrap();
-    let mut keygen = Command::new("sh");
-    command::output(keygen.args(["-c", &on_page("ssh-keygen")]).current_dir(&home)).unwrap();
-    let mut tools = Archive::new();
-    tools.copy("root/key", &home.path().join("key")).unwrap();
-    let dev = up(
-        tools,
-        "ssh",
-        &format!("--no-linux --image debian.qcow2={}", image.display()),
-        &[],
-    );
-    let typed = |start: &str, options: &[&str]| {
-        let line = on_page(start);
-        let mut command = dev.command(&line["ctl ".len()..]);
-        let ended = Ended::new(command.args(options).current_dir(&home).output().unwrap());
+    let mut keygen = Command::new("ssh-keygen");
+    keygen.args(["-q", "-t", "ed25519", "-N", "", "-f", "key"]);
+    command::output(keygen.current_dir(&home)).unwrap();
+    let dev = Dev::new();
+    let started = dev.run(&format!(
+        "dev up --emulate --timeout 20m --no-linux --image debian.qcow2={}",
+        image.display()
+    ));
+    assert_eq!(started.code, Some(0), "{started:?}");
+    let typed = |line: &str, options: &str| {
+        let mut shell = terminal(&dev, home.path(), &format!("{line} {options}"));
+        let ended = Ended::new(shell.output().unwrap());
         println!("{line}\n{}", ended.stdout);
         assert_eq!(ended.code, Some(0), "{ended:?}");
         ended.stdout
+    };
+    let [login, list_boots] = on_page("ssh ")[..] else {
+        panic!("the page does not log in twice");
     };
     let deadline = Instant::now() + WITHIN;
     let is_hashed = |image: &Value| image["name"] == "debian.qcow2" && image["blake3"].as_str() > Some("");
@@ -267,13 +280,12 @@ fn the_quick_start_ends_with_an_ssh_session_that_survives_a_migration() {
         assert!(Instant::now() < deadline, "the image has no digest");
         std::thread::sleep(LOOK_INTERVAL);
     }
-    typed("ctl volume create", &[]);
-    let faster = "quiet cryptomgr.notests mitigations=off";
-    typed("ctl vm create", &["--timeout", "20m", "--cmdline", faster]);
+    typed(on_page("ctl volume create")[0], "");
+    typed(on_page("ssh-add")[0], "");
+    let faster = "--timeout 20m --cmdline 'quiet cryptomgr.notests mitigations=off'";
+    typed(on_page("ctl vm create")[0], faster);
     await_console(&dev, "linux", "END SSH HOST KEY KEYS", || {});
     let before = dev.done("vm show linux");
-    let address = before["spec"]["nics"][0]["ip"].as_str().unwrap();
-    assert!(typed("ctl vm show", &[]).contains(address));
 
     // The emulated machine reaches this one's loopback at 10.0.2.2.
     let outside = TcpListener::bind("127.0.0.1:0").unwrap();
@@ -281,10 +293,8 @@ fn the_quick_start_ends_with_an_ssh_session_that_survives_a_migration() {
     let in_guest = format!(
         "exec 3<>/dev/tcp/10.0.2.2/{port} && grep -m1 ^flags /proc/cpuinfo && ip route | head -1 && head -1 <&3"
     );
-    let ssh = on_page("ssh -i").replace("ADDRESS", address);
-    let ssh =
-        format!("cd /root; chmod 600 key; {ssh} -o StrictHostKeyChecking=no -o LogLevel=error '{in_guest}'");
-    let mut session = script(&dev, &ssh).stdout(Stdio::piped()).spawn().unwrap();
+    let mut ssh = terminal(&dev, home.path(), &format!("{login} '{in_guest}'"));
+    let mut session = ssh.stdout(Stdio::piped()).spawn().unwrap();
     let mut lines = BufReader::new(session.stdout.take().unwrap()).lines();
     let mut next_line = || lines.next().unwrap().unwrap();
     let flags = next_line();
@@ -304,7 +314,7 @@ fn the_quick_start_ends_with_an_ssh_session_that_survives_a_migration() {
     );
     let (mut connection, _) = outside.accept().unwrap();
 
-    typed("ctl migrate", &[]);
+    typed(on_page("ctl migrate")[0], "");
     assert_ne!(
         dev.done("vm show linux")["placement"]["host"],
         before["placement"]["host"]
@@ -312,4 +322,12 @@ fn the_quick_start_ends_with_an_ssh_session_that_survives_a_migration() {
     writeln!(connection, "after the migration").unwrap();
     assert_eq!(next_line(), "after the migration");
     assert!(session.wait().unwrap().success());
+
+    // The page relies on a journal that is kept on the disk.
+    let boot_id = typed(
+        login,
+        "'ls /var/log/journal/*/system.journal >&2 && cat /proc/sys/kernel/random/boot_id'",
+    );
+    let boots = typed(list_boots, "");
+    assert!(boots.contains(&boot_id.trim().replace('-', "")), "{boots}");
 }

@@ -1,8 +1,8 @@
 //! docs/getting-started/quickstart.md, typed on three machines with packages of the tests' programs; then the rest of the packages' life.
 //!
 //! A fourth machine tries bad tokens and joins as a host. It is one test because each step needs the cluster of the step before.
-//! Not every KVM runs Linux, so the probe stands in for the page's Linux guest here; `ctl`'s test `dev_linux` types that section.
-//! These machines have only local pools; `hosted_ceph::quick_start` types the sections that need Ceph.
+//! These machines have only local pools, and run the probe. `hosted_ceph::quick_start` types the sections that need Ceph, and
+//! `ctl`'s test `dev_linux` those that need Linux.
 
 use std::fs;
 use std::path::Path;
@@ -10,6 +10,7 @@ use std::process::Command;
 
 use drover_capabilities::{Capability, require};
 use drover_chaos_cluster::machine::target_dir;
+use drover_chaos_cluster::storage_site::NODES;
 use serde_json::Value;
 
 use crate::lab::{Lab, repository, token_in};
@@ -20,7 +21,7 @@ const MACHINES: [(&str, &str); 4] = [
     ("node3", "10.0.0.3"),
     ("node4", "10.0.0.4"),
 ];
-const COMMANDS_MAX: usize = 32;
+const COMMANDS_MAX: usize = 18;
 const CONSOLE: &str = "ctl vm console web --no-follow";
 
 /// Replaces root's certificate by one that was issued 800 days ago and ends at `$until`.
@@ -36,20 +37,28 @@ fn page() -> String {
     fs::read_to_string(repository().join("docs/getting-started/quickstart.md")).expect("the page")
 }
 
-/// The lines `machine# command` of a text.
+/// The prompts and commands of a text. Each line of its code blocks must be `prompt# command`.
 fn commands(text: &str) -> impl Iterator<Item = (&str, &str)> {
-    let prompts = text.lines().filter(|line| line.starts_with("node"));
-    prompts.filter_map(|line| line.split_once("# "))
+    let lines = text.split("```").skip(1).step_by(2).flat_map(str::lines);
+    lines.filter(|line| !line.is_empty()).map(|line| {
+        line.split_once("# ")
+            .unwrap_or_else(|| panic!("no prompt in {line:?}"))
+    })
 }
 
-/// The machines and commands below a heading.
+/// The machines and commands below a heading. A command with the prompt `all` is listed for each machine.
 pub fn section(heading: &str) -> Vec<(String, String)> {
     let page = page();
     let section = page.split("\n## ").find(|section| section.starts_with(heading));
     let section = section.unwrap_or_else(|| panic!("quickstart.md has no section {heading:?}"));
-    commands(section)
-        .map(|(machine, command)| (machine.to_owned(), command.to_owned()))
-        .collect()
+    let mut typed = Vec::new();
+    for (prompt, command) in commands(section) {
+        match prompt {
+            "all" => typed.extend(NODES.map(|node| (node.to_owned(), command.to_owned()))),
+            _ => typed.push((prompt.to_owned(), command.to_owned())),
+        }
+    }
+    typed
 }
 
 /// Types the commands below a heading, with `token` for TOKEN; what they print.
@@ -81,7 +90,7 @@ fn make_packages(lab: &Lab, xtask: &Path, out: &str, revision: &str) {
     assert!(made.status.success(), "{}", String::from_utf8_lossy(&made.stderr));
 }
 
-/// Starts the page's VM without its disk, which needs Ceph.
+/// Starts the probe as the highly available VM `web`. A disk would need Ceph.
 pub fn start_vm_without_disk(lab: &Lab) {
     lab.on("node1", "ctl image import /usr/share/drover/probe");
     lab.on("node1", "ctl vm create web --image probe --memory 64MiB --cmdline 'own=4M rate=200' --restart on-failure --start --wait");
@@ -201,7 +210,8 @@ fn form_cluster(lab: &Lab) -> String {
         "{said}"
     );
     let token = token_in(&said);
-    let hosts = type_section(lab, "Add the other machines", &token);
+    type_section(lab, "Add the other machines", &token);
+    let hosts = lab.on("node1", "ctl host list");
     assert_eq!(hosts.matches(" up ").count(), 3, "{hosts}");
 
     let files = || ["node1", "node2"].map(|machine| lab.on(machine, "sha256sum /etc/drover/*.*"));
@@ -218,7 +228,7 @@ fn validate(lab: &Lab) {
     lab.await_on("node1", "ctl cluster status", |said| {
         said.matches("follower").count() == 2
     });
-    let said = type_section(lab, "Validate the cluster", "");
+    let said = lab.on("node1", "ctl cluster validate");
     for words in ["node3 -> node1", "blocks flushed", "validation passed"] {
         assert_has(&said, words);
     }
@@ -542,11 +552,11 @@ fn upgrade(lab: &Lab) {
 /// Returns the VM's new host.
 fn lose_host(lab: &Lab) -> String {
     let (host, epoch) = await_running(lab, 1);
-    assert_eq!(host, "node1", "the page asks node2");
+    assert_eq!(host, "node1", "the test asks node2");
     lab.cut_power(&host);
     let (host, _) = await_running(lab, epoch + 1);
     await_reports(lab);
-    let said = type_section(lab, "Lose its host", "");
+    let said = lab.on("node2", "ctl events");
     assert_has(&said, "host.down");
     assert_has(&said, "vm.failover");
     host
@@ -661,8 +671,14 @@ fn powering_the_machines_off_in_turn_shuts_the_last_ones_guests_down() {
 }
 
 #[test]
-fn the_page_stays_short() {
-    assert!((1..=COMMANDS_MAX).contains(&commands(&page()).count()));
+fn the_page_has_at_most_18_commands_and_chains_none() {
+    let page = page();
+    let count = commands(&page).count();
+    assert!((1..=COMMANDS_MAX).contains(&count), "it has {count} commands");
+    for (_, command) in commands(&page) {
+        let unquoted: String = command.split('\'').step_by(2).collect();
+        assert!(!unquoted.contains(['&', ';', '|']), "{command} is a chain");
+    }
 }
 
 /// systemd never resets a delay that has grown, so a later crash would outlast the lease.

@@ -1,24 +1,68 @@
-//! The quick start up to its power cut, and then the loss of the other hosts. The commands for VMs are typed only with KVM.
+//! The whole quick start, and then the loss of the other hosts. The commands that need a VM are typed only with KVM.
+//!
+//! Not every KVM runs Linux, so the probe stands in for the page's guest, and nobody logs in. `ctl`'s test `dev_linux` does that.
 
+use drover_capabilities::{Capability, require};
 use drover_chaos_cluster::lab::token_in;
-use drover_chaos_cluster::storage_site::{Site, await_state};
+use drover_chaos_cluster::storage_site::{NODES, Site, await_state};
 use drover_probe::report::{DiskFound, Second};
 
 use super::{LONG_LEASE, STATUS, await_noout, machines, run_with_writers};
 use crate::quickstart::{assert_has, section};
 
-const CONSOLE: &str = "ctl vm console web --no-follow";
+const SHOW: &str = "ctl vm show linux -o json";
+const CONSOLE: &str = "ctl vm console linux --no-follow";
+/// Creates the administrator's key, and an empty disk in place of the download.
+const PREPARE: &str = "ssh-keygen -q -t ed25519 -N '' -f /root/key; head -c 1M /dev/zero > empty.raw";
+const AS_PROBE: &str = "--image probe --cmdline 'own=4M rate=200 hz=100 disk=journal'";
+
+/// A command of the page for these small machines without internet; `None` if they cannot run it.
+fn adapt(site: &Site, command: &str) -> Option<String> {
+    // Only its name shows that an empty image is a disk.
+    let command = command.replace("debian.qcow2", "debian.raw");
+    let words: Vec<&str> = command.split(' ').collect();
+    match words[..] {
+        ["ssh", ..] => None,
+        ["ctl", "vm", "create", ..] | ["ctl", "migrate", ..] if !site.has_kvm => None,
+        ["ctl", "vm", "create", ..] => Some(format!("{} {AS_PROBE}", command.replace("512MiB", "64MiB"))),
+        ["ctl", "volume", "create", ..] => Some(command.replace("4GiB", "64MiB")),
+        ["ctl", "image", "import", url, ..] => Some(command.replace(url, "empty.raw")),
+        ["ssh-add", ..] => Some(format!("ssh-agent sh -ec 'ssh-add /root/key; {command}'")),
+        _ => Some(command.clone()),
+    }
+}
+
+fn type_commands(site: &Site, commands: &[(String, String)], token: &str) -> String {
+    let mut said = String::new();
+    for (machine, command) in commands {
+        let shell = match machine.as_str() {
+            "other" => site.admin(),
+            machine => site.on(machine),
+        };
+        if let Some(command) = adapt(site, &command.replace("TOKEN", token)) {
+            said += &shell.run(&command);
+        }
+    }
+    said
+}
 
 fn type_section(site: &Site, heading: &str, token: &str) -> String {
-    let commands = section(heading).into_iter();
-    commands
-        .map(|(machine, command)| site.on(&machine).run(&command.replace("TOKEN", token)))
-        .collect()
+    type_commands(site, &section(heading), token)
+}
+
+fn host_of_vm(site: &Site) -> &'static str {
+    let vm = site.admin().await_json(SHOW, |vm| vm["state"] == "running");
+    let host = NODES.into_iter().find(|node| vm["placement"]["host"] == *node);
+    host.expect("a running VM has a host")
+}
+
+fn others(host: &str) -> Vec<&'static str> {
+    NODES.into_iter().rev().filter(|node| *node != host).collect()
 }
 
 /// Waits until the VM runs on one of `hosts` and flushes more. Returns its console and its last flushed entry.
 fn await_guest(site: &Site, hosts: &[&str]) -> (String, u64) {
-    site.admin().await_json("ctl vm show web -o json", |vm| {
+    site.admin().await_json(SHOW, |vm| {
         vm["state"] == "running" && hosts.iter().any(|host| vm["placement"]["host"] == *host)
     });
     let mut first = None;
@@ -38,26 +82,39 @@ fn await_guest(site: &Site, hosts: &[&str]) -> (String, u64) {
 
 fn start_vm(site: &Site) {
     site.await_health();
-    let said = type_section(site, "Validate the cluster", "");
-    assert_has(&said, "Ceph fences a lost writer");
-    assert_has(&said, "validation passed");
-    if type_section(site, "Start a VM", "").contains("running on node3") {
-        site.admin().run("ctl migrate web node1");
+    if site.has_kvm {
+        let said = site.admin().run("ctl cluster validate");
+        assert_has(&said, "Ceph fences a lost writer");
+        assert_has(&said, "validation passed");
+        site.admin().run("ctl image import /usr/share/drover/probe");
     }
-    await_guest(site, &["node1", "node2"]);
-    type_section(site, "Migrate it", "");
-    await_guest(site, &["node3"]);
+    site.on("node1").run(PREPARE);
+    type_section(site, "Log in to Linux", "");
+    if site.has_kvm {
+        await_guest(site, &NODES);
+        let first = host_of_vm(site);
+        type_section(site, "Migrate it", "");
+        await_guest(site, &others(first));
+    }
 }
 
 fn maintenance(site: &mut Site) {
-    let [(machine, command)]: [(String, String); 1] =
-        section("Reboot hosts in turn").try_into().expect("one command");
-    let mut run = site.on(&machine).spawn(&command);
-    for host in ["node2", "node3"] {
-        site.reboot(&mut run, host, "true");
+    let mut patched = Vec::new();
+    for (machine, command) in section("Patch all hosts") {
+        let hosts = command.split(' ').skip_while(|word| *word != "--hosts").nth(1);
+        let mut run = site.on(&machine).spawn(&command);
+        for host in hosts.expect("the run names its hosts").split(',') {
+            assert_ne!(host, machine, "the reboot would end the run");
+            site.reboot(&mut run, host, "true");
+            patched.push(host.to_owned());
+        }
+        run.finish();
     }
-    assert_has(&run.finish(), "all 2 hosts are done");
+    patched.sort();
+    assert_eq!(patched, NODES);
     await_noout(site, &[]);
+    let (has_succeeded, events) = site.admin().attempt("ctl events");
+    assert!(has_succeeded && !events.contains("vm.failover"), "{events}");
 }
 
 /// A volume job must outlast the stall. Returns whether the host had the leading monitor.
@@ -72,10 +129,17 @@ fn lose(site: &mut Site, host: &str) -> bool {
 }
 
 fn power_cuts(site: &mut Site) {
-    let flushed = site.has_kvm.then(|| await_guest(site, &["node3"]).1);
-    let mut has_lost_leader = lose(site, "node3");
+    let commands = section("Lose its host");
+    let (before_cut, after_cut) = commands.split_at(1);
+    let mut lost = if site.has_kvm { host_of_vm(site) } else { "node3" };
+    let listed = type_commands(site, before_cut, "");
+    let flushed = site.has_kvm.then(|| await_guest(site, &[lost]).1);
+    let survivors = others(lost);
+    let mut has_lost_leader = lose(site, lost);
+    assert_has(&type_commands(site, after_cut, ""), "host.down");
     if let Some(flushed) = flushed {
-        let (console, _) = await_guest(site, &["node1", "node2"]);
+        assert_has(&listed, lost);
+        let (console, _) = await_guest(site, &survivors);
         let found = console
             .lines()
             .rev()
@@ -84,27 +148,31 @@ fn power_cuts(site: &mut Site) {
             found.is_some_and(|found| found.lost == 0 && found.sequence >= flushed),
             "{flushed} was flushed: {console}"
         );
-        assert_has(&type_section(site, "Lose its host", ""), "vm.failover");
+        assert_has(&type_commands(site, after_cut, ""), "vm.failover");
         // The cluster would hold a VM whose hosts keep dying.
-        site.admin().run("ctl vm delete web");
+        site.admin().run("ctl vm delete linux");
     }
-    for (lost, host) in [("node3", "node2"), ("node2", "node1")] {
+    for host in survivors {
         site.power_on(lost);
         site.await_health();
         site.spread_writers();
         has_lost_leader |= lose(site, host);
+        lost = host;
     }
     assert!(has_lost_leader, "the leading monitor was never lost");
 }
 
 #[test]
 fn the_page_leads_to_volumes_that_survive_maintenance_and_the_loss_of_each_host() {
+    if !require(&[Capability::Ssh]) {
+        return;
+    }
     let Some(site) = machines() else { return };
     type_section(&site, "Install", "");
     let token = token_in(&type_section(&site, "Create the cluster", ""));
     type_section(&site, "Add the other machines", &token);
     site.admin().run(LONG_LEASE);
-    let said = type_section(&site, "Set up Ceph", "");
+    let said = type_section(&site, "Set up Ceph", "") + &site.admin().run(STATUS);
     for words in [
         "the pool needs 2 more hosts",
         "osd.2 is up on node3",
@@ -120,8 +188,6 @@ fn the_page_leads_to_volumes_that_survive_maintenance_and_the_loss_of_each_host(
         &site.admin().run("ceph osd pool ls detail"),
         "replicated size 3 min_size 2",
     );
-    if site.has_kvm {
-        start_vm(&site);
-    }
+    start_vm(&site);
     run_with_writers(site, &[("maintenance", maintenance), ("power-cuts", power_cuts)]);
 }
