@@ -54,7 +54,7 @@ The first failure stops the run; the same command continues it.
 
 Example:
   ctl maintenance run --exec 'ssh root@$DROVER_ADDRESS \\
-    \"apt-get update && apt-get -y upgrade &&
+    \"apt-get update && apt-get -y --with-new-pkgs upgrade &&
      systemd-run --on-active=2 --timer-property=AccuracySec=1s systemctl reboot\"'";
 
 /// `ctl maintenance …`
