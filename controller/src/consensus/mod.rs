@@ -85,7 +85,7 @@ use self::read_index::{ReadIndex, await_applied};
 use self::resign::Resignation;
 use self::state_machine::Shared;
 use self::types::{Metrics, Raft};
-use self::wakeups::{Wakeup, uses_ceph};
+use self::wakeups::{Condition, Wakeup, uses_ceph};
 
 /// How long a shutdown waits until openraft's tasks have closed the store.
 const RELEASE_TIMEOUT: Duration = Duration::from_secs(10);
@@ -445,28 +445,28 @@ impl Consensus {
         self.inner.shared.wakeups.subscribe(topics)
     }
 
+    /// Returns when `condition` holds. For tasks that start with the first use of a feature.
+    async fn once(&self, condition: Condition) {
+        let met = self.inner.shared.wakeups.once(condition);
+        if !self.read(condition) {
+            // The result is always an error, because a wakeup drops the sender.
+            let _ = met.await;
+        }
+    }
+
     /// Returns when the cluster has a backup store.
     pub(crate) async fn first_backup_store(&self) {
-        let announced = self.inner.shared.wakeups.next_store();
-        if self.read(|state| state.backup_stores().next().is_none()) {
-            announced.await;
-        }
+        self.once(|state| state.backup_stores().next().is_some()).await;
     }
 
     /// Returns when the cluster uses a Ceph.
     pub(crate) async fn first_ceph(&self) {
-        let announced = self.inner.shared.wakeups.next_ceph();
-        if !self.read(uses_ceph) {
-            announced.await;
-        }
+        self.once(uses_ceph).await;
     }
 
     /// Returns when the cluster has a notification target.
     pub(crate) async fn first_notify_target(&self) {
-        let announced = self.inner.shared.wakeups.next_notify_target();
-        if self.read(|state| state.notify_targets().next().is_none()) {
-            announced.await;
-        }
+        self.once(|state| state.notify_targets().next().is_some()).await;
     }
 
     /// Whether this member considers itself the leader. Use [`Self::linearize`] to confirm with a quorum.

@@ -30,7 +30,7 @@ use super::log_time::LogTime;
 use super::proposer::is_of_user;
 use super::types::{Answer, Entry, LogId, Proposal, SnapshotMeta, StoredMembership, TypeConfig};
 use super::unapplied::Unapplied;
-use super::wakeups::{Wakeups, uses_ceph};
+use super::wakeups::Wakeups;
 use super::wire;
 use crate::threads::{Threads, compute};
 
@@ -127,15 +127,7 @@ impl Shared {
         self.index
             .send_modify(|index| *index = self.read_at(|index, _| index));
         self.wakeups.wake(topics);
-        if self.read(|state| state.backup_stores().next().is_some()) {
-            self.wakeups.announce_store();
-        }
-        if self.read(uses_ceph) {
-            self.wakeups.announce_ceph();
-        }
-        if self.read(|state| state.notify_targets().next().is_some()) {
-            self.wakeups.announce_notify_target();
-        }
+        self.read(|state| self.wakeups.check_conditions(state));
     }
 
     /// Notifies watchers after [`HAND_OVER_QUIET`].

@@ -6,16 +6,17 @@ use drover_state::levels::CEPH_ON_HOSTS;
 use drover_state::{State, Topic};
 use futures_util::future::select_all;
 use parking_lot::Mutex;
-use tokio::sync::futures::Notified;
-use tokio::sync::{Notify, watch};
+use tokio::sync::{oneshot, watch};
+
+/// Something that a task waits for in the state.
+pub(super) type Condition = fn(&State) -> bool;
 
 /// Subscriptions by topic. A change drops the topic's sender, waking its receivers.
 #[derive(Default)]
 pub(super) struct Wakeups {
     senders: Mutex<BTreeMap<Topic, watch::Sender<()>>>,
-    store: Notify,
-    ceph: Notify,
-    notify_target: Notify,
+    /// The conditions that have not held yet.
+    conditions: Mutex<Vec<(Condition, oneshot::Sender<()>)>>,
 }
 
 /// Whether the leader has a Ceph to look after.
@@ -38,32 +39,17 @@ impl Wakeups {
         )
     }
 
-    /// Completes on the next [`Self::announce_store`]. Unlike a topic wait, this draws no random number from the runtime,
-    /// so it does not affect the simulation of a cluster without a backup store.
-    pub(super) fn next_store(&self) -> Notified<'_> {
-        self.store.notified()
+    /// Completes, with an error, when [`Self::check_conditions`] finds that `condition` holds. Unlike a topic wait, this draws
+    /// no random number from the runtime, so it does not affect a simulation in which the condition never holds.
+    pub(super) fn once(&self, condition: Condition) -> oneshot::Receiver<()> {
+        let (sender, receiver) = oneshot::channel();
+        self.conditions.lock().push((condition, sender));
+        receiver
     }
 
-    pub(super) fn announce_store(&self) {
-        self.store.notify_waiters();
-    }
-
-    /// Like [`Self::next_store`], for [`Self::announce_ceph`].
-    pub(super) fn next_ceph(&self) -> Notified<'_> {
-        self.ceph.notified()
-    }
-
-    pub(super) fn announce_ceph(&self) {
-        self.ceph.notify_waiters();
-    }
-
-    /// Like [`Self::next_store`], for [`Self::announce_notify_target`].
-    pub(super) fn next_notify_target(&self) -> Notified<'_> {
-        self.notify_target.notified()
-    }
-
-    pub(super) fn announce_notify_target(&self) {
-        self.notify_target.notify_waiters();
+    pub(super) fn check_conditions(&self, state: &State) {
+        let mut conditions = self.conditions.lock();
+        conditions.retain(|(holds, sender)| !sender.is_closed() && !holds(state));
     }
 
     pub(super) fn wake(&self, topics: &[Topic]) {
@@ -92,6 +78,19 @@ mod tests {
     use futures_util::FutureExt;
 
     use super::*;
+
+    #[test]
+    fn a_condition_is_checked_only_until_it_holds() {
+        let (wakeups, state) = (Wakeups::default(), State::default());
+        let is_empty = wakeups.once(|state| state.host_count() == 0);
+        let has_ceph = wakeups.once(uses_ceph);
+        wakeups.check_conditions(&state);
+        assert_eq!(wakeups.conditions.lock().len(), 1);
+        assert!(is_empty.now_or_never().is_some());
+        assert!(has_ceph.now_or_never().is_none());
+        wakeups.check_conditions(&state);
+        assert!(wakeups.conditions.lock().is_empty(), "nobody waits any more");
+    }
 
     #[test]
     fn a_change_wakes_only_the_subscribers_of_its_topics() {
