@@ -5,8 +5,8 @@ use std::time::Duration;
 
 use drover_http::HttpError;
 use lettre::address::Envelope;
-use lettre::message::header::{self, ContentType, HeaderName, HeaderValue};
-use lettre::message::{Mailbox, Mailboxes};
+use lettre::message::Mailbox;
+use lettre::message::header::{ContentType, HeaderName, HeaderValue};
 use lettre::transport::smtp::Error as SmtpError;
 use lettre::transport::smtp::client::AsyncSmtpConnection;
 use lettre::transport::smtp::commands::{Data, Mail, Rcpt};
@@ -73,14 +73,17 @@ pub(crate) fn compose(
         Some(words) => HeaderValue::dangerous_new_pre_encoded(name("Subject"), subject, words.join("\r\n ")),
         None => HeaderValue::new(name("Subject"), subject),
     };
-    let recipients: Mailboxes = target.recipients.iter().cloned().map(Mailbox::from).collect();
+    // lettre writes all recipients on one line, which may exceed the limit of 998 bytes (RFC 5322, 2.1.1).
+    let recipients: Vec<String> = target.recipients.iter().map(ToString::to_string).collect();
+    let to =
+        HeaderValue::dangerous_new_pre_encoded(name("To"), recipients.join(", "), recipients.join(",\r\n "));
     let message = Message::builder()
         .envelope(Envelope::new(
             Some(target.from.clone()),
             target.recipients.clone(),
         )?)
         .from(Mailbox::new(Some("Drover".to_owned()), target.from.clone()))
-        .header(header::To::from(recipients))
+        .raw_header(to)
         .raw_header(subject)
         .message_id(Some(format!("<{}@{}>", notification.key(), target.from.domain())))
         // Prevents out-of-office replies (RFC 3834).

@@ -149,6 +149,21 @@ async fn mail_works_with_implicit_tls_and_without_tls() {
 }
 
 #[tokio::test]
+async fn many_long_recipients_fit_into_the_lines_of_a_mail() {
+    let (mut target, server) = Server::start(SmtpSecurity::None, &[]).await;
+    let address = |number: usize| format!("{number}{}@example.com", "a".repeat(50));
+    let addresses: Vec<String> = (0..20).map(address).collect();
+    target.url = format!("mailto:{}", addresses.join(","));
+    assert_eq!(send(&target, &anonymous()).await, Ok(()));
+    let transcript = server.take_transcript();
+    assert!(transcript.lines().all(|line| line.len() <= 998), "{transcript}");
+    assert_contains(
+        &transcript.replace("\n ", " "),
+        &format!("\nTo: {}\n", addresses.join(", ")),
+    );
+}
+
+#[tokio::test]
 async fn nothing_is_sent_to_a_server_without_starttls() {
     let script: Script = &[("EHLO", "250-mail.example.com\r\n250 AUTH PLAIN")];
     let (target, server) = Server::start(SmtpSecurity::Starttls, script).await;
