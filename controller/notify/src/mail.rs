@@ -1,7 +1,6 @@
 //! Composes a mail, and submits it for the recipients that the server accepts.
 
 use std::collections::VecDeque;
-use std::time::Duration;
 
 use drover_http::HttpError;
 use lettre::address::Envelope;
@@ -24,8 +23,6 @@ use crate::text::{self, Markup};
 
 /// Webmail clients clip a mail at about 100 kB.
 const BODY_BYTES_MAX: usize = 64 << 10;
-/// Time limit of QUIT, whose answer does not matter.
-const QUIT_TIMEOUT: Duration = Duration::from_secs(1);
 /// Far more than the mails that are retried at one time. If one is forgotten, its retry reaches some recipients again.
 const PARTIAL_DELIVERIES_MAX: usize = 256;
 
@@ -117,12 +114,13 @@ pub(crate) async fn send(
     let opened = opened.unwrap_or_else(|_| Err(format!("{timed_out}; check the port and --smtp-security")));
     let mut session = opened.map_err(failed)?;
     let submitted = timeout_at(deadline, submit(&mut session, target, &recipients, &message)).await;
-    let rejections = submitted.unwrap_or(Err(timed_out)).map_err(failed)?;
+    let submitted = submitted.map_err(|_| failed(timed_out))?;
+    let _ = timeout_at(deadline, smtp::quit(session)).await;
+    let rejections = submitted.map_err(failed)?;
     if let Some(problem) = rejections.content_problem {
         return Err(failed(problem).with_refusal(Some(Refusal::Message)));
     }
     partial_deliveries.record(mail, &rejections.recipients);
-    let _ = timeout_at(deadline.min(Instant::now() + QUIT_TIMEOUT), session.quit()).await;
 
     let Some(problem) = rejections.first_problem else {
         return Ok(());
@@ -145,6 +143,7 @@ async fn submit(
     recipients: &[Address],
     message: &[u8],
 ) -> Result<Rejections, String> {
+    smtp::log_in(session, target).await?;
     let reply = session
         .command(Mail::new(Some(target.from.clone()), Vec::new()))
         .await;

@@ -8,6 +8,7 @@ use std::io;
 use std::net::{IpAddr, SocketAddr};
 use std::pin::Pin;
 use std::task::{Context, Poll};
+use std::time::Duration;
 
 use drover_http::connect_tcp;
 use lettre::transport::smtp::Error as SmtpError;
@@ -18,11 +19,15 @@ use lettre::transport::smtp::extension::ClientId;
 use rustls::pki_types::ServerName;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::TcpStream;
+use tokio::time::timeout;
 use tokio_rustls::TlsConnector;
 use tokio_rustls::client::TlsStream;
 
 use crate::error::{Secrets, tls_problem};
 use crate::target::{MailTarget, Security, trust};
+
+/// Time limit of QUIT, whose answer does not matter.
+const QUIT_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Words the failure of `step`, such as "the login", with the server's reply.
 pub(crate) fn problem(target: &MailTarget<'_>, step: &str, error: &SmtpError) -> String {
@@ -43,7 +48,7 @@ fn broken(error: io::Error) -> String {
     format!("cannot be asked: {error}")
 }
 
-/// A session that is ready for a message.
+/// A session that is ready for the login.
 pub(crate) async fn open(target: &MailTarget<'_>) -> Result<AsyncSmtpConnection, String> {
     let stream = connect_tcp(&target.host, target.port).await;
     let stream = stream.map_err(|error| error.to_string())?;
@@ -61,24 +66,33 @@ pub(crate) async fn open(target: &MailTarget<'_>) -> Result<AsyncSmtpConnection,
             Box::new(encrypt(target, stream, b"220 encrypted\r\n").await?)
         }
     };
-    let mut session = greet(target, stream, &client).await?;
+    greet(target, stream, &client).await
+}
+
+/// Logs in, if the target has a login. A valid target has one only together with TLS.
+pub(crate) async fn log_in(session: &mut AsyncSmtpConnection, target: &MailTarget<'_>) -> Result<(), String> {
     let credentials = target.credentials;
-    if !credentials.username.is_empty() {
-        if session
-            .server_info()
-            .get_auth_mechanism(DEFAULT_MECHANISMS)
-            .is_none()
-        {
-            return Err(
-                "offers no login by password (PLAIN or LOGIN); check the port, or give no credentials"
-                    .to_owned(),
-            );
-        }
-        let login = Credentials::new(credentials.username.clone(), credentials.password.clone());
-        let reply = session.auth(DEFAULT_MECHANISMS, &login).await;
-        reply.map_err(|error| problem(target, "the login", &error))?;
+    if credentials.username.is_empty() {
+        return Ok(());
     }
-    Ok(session)
+    if session
+        .server_info()
+        .get_auth_mechanism(DEFAULT_MECHANISMS)
+        .is_none()
+    {
+        let remedy = "check the port, or give no credentials";
+        return Err(format!("offers no login by password (PLAIN or LOGIN); {remedy}"));
+    }
+    let login = Credentials::new(credentials.username.clone(), credentials.password.clone());
+    let reply = session.auth(DEFAULT_MECHANISMS, &login).await;
+    reply
+        .map(drop)
+        .map_err(|error| problem(target, "the login", &error))
+}
+
+/// Ends a session. A client must do so after a rejection too (RFC 5321, 4.1.1.10).
+pub(crate) async fn quit(mut session: AsyncSmtpConnection) {
+    let _ = timeout(QUIT_TIMEOUT, session.quit()).await;
 }
 
 async fn greet(
@@ -100,11 +114,15 @@ async fn request_tls(
     let duplicate = socket.try_clone().and_then(TcpStream::from_std).map_err(broken)?;
     let mut session = greet(target, Box::new(duplicate), client).await?;
     if !session.can_starttls() {
+        quit(session).await;
         let remedy = "check the port, or use --smtp-security none for a relay on a trusted network";
         return Err(format!("does not offer STARTTLS; {remedy}"));
     }
     let reply = session.command(Starttls).await;
-    reply.map_err(|error| problem(target, "STARTTLS", &error))?;
+    if let Err(error) = reply {
+        quit(session).await;
+        return Err(problem(target, "STARTTLS", &error));
+    }
     drop(session);
     TcpStream::from_std(socket).map_err(broken)
 }

@@ -171,7 +171,48 @@ async fn nothing_is_sent_to_a_server_without_starttls() {
         &send(&target, &login()).await.unwrap_err(),
         "does not offer STARTTLS",
     );
-    assert_eq!(server.take_transcript(), "EHLO [127.0.0.1]\n");
+    assert_eq!(server.take_transcript(), "EHLO [127.0.0.1]\nQUIT\n");
+}
+
+#[tokio::test]
+async fn plain_text_after_the_reply_to_starttls_is_not_used() {
+    let script: Script = &[("STARTTLS", "220 ready\r\n554 forged")];
+    let (target, _server) = Server::start(SmtpSecurity::Starttls, script).await;
+    assert_eq!(send(&target, &login()).await, Ok(()));
+}
+
+#[tokio::test]
+async fn a_server_without_plain_gets_the_login_in_two_steps() {
+    let script: Script = &[
+        ("EHLO", "250-mail.example.com\r\n250 AUTH XOAUTH2 LOGIN"),
+        ("AUTH LOGIN", "334 VXNlcm5hbWU6"),
+        ("YW5u", "334 UGFzc3dvcmQ6"),
+        ("aHVudGVyMg==", "235 welcome"),
+    ];
+    let (target, server) = Server::start(SmtpSecurity::Tls, script).await;
+    assert_eq!(send(&target, &login()).await, Ok(()));
+    assert_contains(
+        &server.take_transcript(),
+        "\nAUTH LOGIN\nYW5u\naHVudGVyMg==\nMAIL",
+    );
+}
+
+#[tokio::test]
+async fn a_session_ends_with_quit_after_each_rejection() {
+    let cases: [Script; 6] = [
+        &[("STARTTLS", "454 not now")],
+        &[("AUTH", "535 bad login")],
+        &[("MAIL", "553 not yours")],
+        &[("RCPT", "550 unknown")],
+        &[("DATA", "451 not now")],
+        &[(END, "554 spam")],
+    ];
+    for script in cases {
+        let (target, server) = Server::start(SmtpSecurity::Starttls, script).await;
+        assert_contains(&send(&target, &login()).await.unwrap_err(), script[0].1);
+        let transcript = server.take_transcript();
+        assert!(transcript.ends_with("\nQUIT\n"), "{transcript}");
+    }
 }
 
 #[tokio::test]
@@ -278,6 +319,13 @@ async fn a_hung_server_times_out() {
         );
         tokio::time::resume();
     }
+}
+
+#[tokio::test]
+async fn a_hung_login_does_not_blame_the_port() {
+    let (target, _server) = Server::start(SmtpSecurity::Tls, &[("AUTH", HANG)]).await;
+    let error = send(&target, &login()).await.unwrap_err();
+    assert!(error.ends_with("did not answer within 20 s"), "{error}");
 }
 
 #[tokio::test]
