@@ -33,7 +33,8 @@ const GONE_MS: [u64; 4] = [10_000, 30_000, 10 * MINUTE_MS, 60 * MINUTE_MS];
 const OUTAGE_HOSTS: u32 = 10;
 const OUTAGE_WITHIN_MS: u64 = 10 * MINUTE_MS;
 /// The times of an outage's two updates, after its first notice. They follow the delays of 5 and 30 minutes.
-/// A critical problem that no other one explains waits only for the first.
+/// A critical problem that no other one explains waits only for the first, and then takes the place of the second.
+/// After both, the outage's further effects wait for a notice that something else causes, at the latest the reminder.
 const OUTAGE_UPDATES_MS: [u64; 2] = [6 * MINUTE_MS, 31 * MINUTE_MS];
 
 /// A problem's kind and subject.
@@ -93,11 +94,11 @@ impl Planner {
         self.update_waits(state, &candidates, now_ms);
         self.happenings.read(state, now_ms);
 
-        let mut draft = Draft::new(state, now_ms);
+        let mut draft = Draft::new(state, &candidates, now_ms);
         self.add_problems(&mut draft, &candidates);
         self.add_ends(&mut draft, &candidates, list);
         self.add_happenings(&mut draft);
-        let due_ms = draft.due_ms(&candidates);
+        let due_ms = draft.due_ms();
         let mut notice = draft.notice;
         if due_ms.is_some_and(|due_ms| due_ms <= now_ms) {
             notice.last_event = self.happenings.last_event;
@@ -182,6 +183,7 @@ impl Planner {
                     None if item.critical && candidate.cause.is_none() => {
                         draft.urgent_at(ready_ms + GATHER_MS)
                     }
+                    None if draft.is_late_effect(item.since_ms, candidate.cause) => {}
                     None => draft.due_at(self.due_with_cause(state, ready_ms, candidate.cause)),
                 }
                 let list = match announced.is_some_and(|announced| announced.muted) {
@@ -228,7 +230,10 @@ impl Planner {
             let gone_ms = earlier.get(&key).copied().unwrap_or(now_ms);
             self.gone_ms.insert(key, gone_ms);
             let ready_ms = gone_ms + GONE_MS[(announced.returns as usize).min(GONE_MS.len() - 1)];
-            draft.due_at(ready_ms + GATHER_MS);
+            let since_ms = announced.item.as_ref().map_or(0, |item| item.since_ms);
+            if kind == HOST_DOWN || !draft.is_late_effect(since_ms, None) {
+                draft.due_at(ready_ms + GATHER_MS);
+            }
             if ready_ms <= now_ms {
                 draft.notice.ended.push(named(kind, subject));
             }
@@ -247,7 +252,9 @@ impl Planner {
                 .iter()
                 .rfind(|earlier| key_of(earlier) == key);
             let again_ms = earlier.map_or(0, |earlier| earlier.announced_ms + REPETITION_MS);
-            draft.due_at(self.due_with_cause(state, happening.read_ms, cause).max(again_ms));
+            if !draft.is_late_effect(item.since_ms, cause) {
+                draft.due_at(self.due_with_cause(state, happening.read_ms, cause).max(again_ms));
+            }
             draft.notice.happened.push(item.clone());
         }
     }
@@ -258,6 +265,8 @@ struct Draft<'a> {
     state: &'a State,
     now_ms: u64,
     notice: RecordNotice,
+    /// The number of updates so far, while an outage lasts.
+    outage_updates: Option<usize>,
     host_due_ms: Option<u64>,
     /// For the critical problems without a cause.
     urgent_due_ms: Option<u64>,
@@ -265,15 +274,38 @@ struct Draft<'a> {
 }
 
 impl<'a> Draft<'a> {
-    fn new(state: &'a State, now_ms: u64) -> Self {
+    fn new(state: &'a State, candidates: &[Candidate<'_>], now_ms: u64) -> Self {
+        let record = state.notices();
+        let hosts: u32 = lost_hosts(candidates).map(|host| host.count).sum();
+        let has_outage = record.outage_ms != 0 && hosts >= OUTAGE_HOSTS;
         Self {
             state,
             now_ms,
-            notice: next_notice(state.notices()),
+            notice: next_notice(record),
+            outage_updates: has_outage.then_some(record.outage_updates as usize),
             host_due_ms: None,
             urgent_due_ms: None,
             other_due_ms: None,
         }
+    }
+
+    /// Whether the outage has had all its updates, and this change or its cause began together with the outage.
+    fn is_late_effect(&self, since_ms: u64, cause: Option<(&str, &str)>) -> bool {
+        if self
+            .outage_updates
+            .is_none_or(|updates| updates < OUTAGE_UPDATES_MS.len())
+        {
+            return false;
+        }
+        let state = self.state;
+        let is_close = |time_ms: u64| time_ms.abs_diff(state.notices().outage_ms) <= OUTAGE_WITHIN_MS;
+        // A cause beyond the record's limit is part of the item without a subject.
+        let cause_ms = cause.and_then(|(kind, subject)| {
+            state
+                .problem_since(kind, subject)
+                .or_else(|| state.problem_since(kind, ""))
+        });
+        is_close(since_ms) || cause_ms.is_some_and(is_close)
     }
 
     fn due_at(&mut self, due_ms: u64) {
@@ -287,13 +319,12 @@ impl<'a> Draft<'a> {
         );
     }
 
-    fn due_ms(&self, candidates: &[Candidate<'_>]) -> Option<u64> {
+    fn due_ms(&self) -> Option<u64> {
         let record = self.state.notices();
         let mut allowed_ms = record.paced_ms.saturating_sub(BURST_MS);
         let mut urgent_allowed_ms = allowed_ms;
-        let hosts: u32 = lost_hosts(candidates).map(|host| host.count).sum();
-        if record.outage_ms != 0 && hosts >= OUTAGE_HOSTS {
-            let update = usize::from(record.announced_ms > record.outage_ms);
+        if let Some(updates) = self.outage_updates {
+            let update = usize::from(updates > 0);
             allowed_ms = allowed_ms.max(record.outage_ms + OUTAGE_UPDATES_MS[update]);
             urgent_allowed_ms = urgent_allowed_ms.max(record.outage_ms + OUTAGE_UPDATES_MS[0]);
         }

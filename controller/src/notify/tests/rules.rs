@@ -326,6 +326,51 @@ fn losing_100_hosts_sends_three_messages_to_each_target() {
 }
 
 #[test]
+fn a_late_critical_problem_takes_the_place_of_the_last_update_of_an_outage() {
+    let mut world = World::new();
+    world.add_target("pager", Severity::Critical);
+    lose_100_hosts(&mut world);
+    world.pass(600);
+    world.begin("ceph_no_answer", "ceph/f1");
+    world.pass(140);
+    for target in ["ops", "pager"] {
+        let messages = world.take(target);
+        assert_eq!(messages.len(), 3, "{target}");
+        assert_eq!(statuses(&messages[2..], "ceph/f1"), [Status::Began]);
+    }
+    world.change_leader();
+    assert_eq!(world.after(6 * HOUR), NOTHING);
+    assert_eq!(summaries(&world.take("pager")), NOTHING);
+}
+
+#[test]
+fn late_effects_of_an_outage_wait_for_the_reminder_but_unrelated_problems_do_not() {
+    let mut world = World::new();
+    for number in 0..11 {
+        world.begin("host_down", &format!("host/h{number}"));
+    }
+    world.begin("no_spare_capacity", "cluster");
+    world.begin("ceph_warning", "ceph/f1");
+    assert_eq!(world.after(HOUR).len(), 3);
+    for (kind, subject) in [("disk_trouble", "vm/db"), ("backup_failed", "vm/shop")] {
+        world.begin(kind, subject);
+        assert_eq!(world.after(30), [format!("Began {subject}")]);
+    }
+
+    world.begin("backup_overdue", "vm/web").caused_by = "host_down host/h3".into();
+    world.fail_over("h4", 1);
+    world.end("no_spare_capacity", "cluster");
+    assert_eq!(world.after(22 * HOUR), NOTHING);
+    let reminders = world.after(2 * HOUR);
+    assert_eq!(reminders.len(), 1);
+    for entry in ["Began vm/web", "Happened vm/h4-0", "Ended cluster"] {
+        assert!(reminders[0].contains(entry), "{reminders:?}");
+    }
+    world.end("host_down", "host/h0");
+    assert_eq!(world.after(30), ["Ended host/h0"]);
+}
+
+#[test]
 fn an_outage_does_not_delay_another_dead_host_or_the_return_of_all() {
     let mut world = World::new();
     for number in 0..10 {

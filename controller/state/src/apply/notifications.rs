@@ -202,9 +202,12 @@ impl Writer<'_> {
             let paced_ms = (self.record.paced_ms).clamp(self.now_ms, self.now_ms.saturating_add(BURST_MS));
             self.record.paced_ms = paced_ms.saturating_add(PACE_MS);
             self.record.announced_ms = self.now_ms;
+            if self.record.outage_ms != 0 {
+                self.record.outage_updates = self.record.outage_updates.saturating_add(1);
+            }
         }
         if notice.begins_outage {
-            self.record.outage_ms = self.now_ms;
+            (self.record.outage_ms, self.record.outage_updates) = (self.now_ms, 0);
         }
     }
 
