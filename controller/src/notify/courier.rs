@@ -72,8 +72,9 @@ impl Courier {
             let message = pending_message(state, &self.name, problems)?;
             Some((settings_of(state, &self.name)?, delivery.pending, message))
         };
-        let ((target, credentials), notice, message) = self.consensus.wait_for(next).await;
-        let outcome = self.sender.send(&target, &credentials, &message).await;
+        let (settings, notice, message) = self.consensus.wait_for(next).await;
+        let (target, credentials) = &settings;
+        let outcome = self.sender.send(target, credentials, &message).await;
         if outcome.is_ok() {
             tracing::info!(
                 name = self.name,
@@ -88,10 +89,11 @@ impl Courier {
             Refusal::SomeRecipients => 0,
         });
         if let Some(pause) = self.record(notice, outcome, refused).await {
-            // A successful test ends the pause, and so does another message.
+            // A successful test ends the pause, and so do another message and other settings.
             let is_due = |state: &State| {
                 let delivery = state.delivery(&self.name);
                 delivery.is_none_or(|delivery| delivery.failure.is_none() || delivery.pending != notice)
+                    || settings_of(state, &self.name).as_ref() != Some(&settings)
             };
             self.consensus.wait_until(pause, is_due).await;
         }

@@ -69,7 +69,7 @@ async fn add_notify_target(
 
 /// Change the settings or the credentials of a notification target
 ///
-/// The leader first tests the new settings, as for a new target, unless only the severity changes.
+/// The leader first tests the new settings, as for a new target, unless `skip_test` is set or only the severity changes.
 #[utoipa::path(patch, path = "/notify-targets/{target}", request_body = NotifyTargetSettings, responses((status = 200, body = NotifyTargetView)))]
 async fn change_notify_target(
     call: Call,

@@ -40,8 +40,13 @@ impl State {
         })
     }
 
+    /// Whether the leader tests `changed`, the result of `request`, before it is stored.
+    pub fn needs_notify_test(&self, request: &SetNotifyTargetRequest, changed: &StoredNotifyTarget) -> bool {
+        !request.skip_test && !self.changes_only_severity(changed)
+    }
+
     /// Whether `changed` is an existing target with another severity, and with nothing else that its server would notice.
-    pub fn changes_only_severity(&self, changed: &StoredNotifyTarget) -> bool {
+    fn changes_only_severity(&self, changed: &StoredNotifyTarget) -> bool {
         let Some(new) = &changed.target else { return false };
         self.notify_targets.get(&new.name).is_some_and(|known| {
             let mut old = known.target.clone().unwrap_or_default();
@@ -88,6 +93,11 @@ pub fn checked_target(
     check_enabled(state)?;
     let name = &request.name;
     fields::name("name", name)?;
+    if request.skip_test && !request.replace {
+        let message =
+            format!("skip_test is set for the new target {name}, which must accept a test; omit it");
+        return Err(invalid("skip_test", message));
+    }
     let known = match request.replace {
         true => state.notify_target(name)?.clone(),
         false if state.notify_targets.contains_key(name) => {

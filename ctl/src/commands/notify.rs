@@ -67,6 +67,9 @@ pub struct SetArgs {
     /// Send problems instead of heartbeats
     #[arg(long, conflicts_with = "heartbeat")]
     no_heartbeat: bool,
+    /// Send no test, e.g. while the server is down
+    #[arg(long)]
+    skip_test: bool,
     #[command(flatten)]
     settings: SettingsArgs,
 }
@@ -120,6 +123,7 @@ impl SettingsArgs {
             smtp_security: self.smtp_security,
             from: self.from,
             ca_pem: self.ca.as_deref().map(ca_file::read).transpose()?,
+            skip_test: None,
         })
     }
 }
@@ -140,12 +144,13 @@ pub async fn run(session: &Session, command: NotifyCommand) -> Result<()> {
             settings.ca_pem = settings.ca_pem.or(args.no_ca.then(String::new));
             settings.heartbeat_ms = settings.heartbeat_ms.or(args.no_heartbeat.then_some(0));
             let unchanged = NotifyTargetSettings::default().change(args.name.clone());
-            let request = settings.change(args.name);
+            let mut request = settings.change(args.name);
             if request == unchanged {
                 return Err(CliError::usage(
                     "specify a setting to change, see `ctl notify set --help`; `ctl notify test` sends a test",
                 ));
             }
+            request.skip_test = args.skip_test;
             let asked =
                 client.ask_with::<rpc::SetNotifyTarget>(request, RetryPolicy::default(), TEST_TIMEOUT);
             let view = NotifyTargetView::from(asked.await?);

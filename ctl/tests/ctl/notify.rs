@@ -30,7 +30,7 @@ fn notify_add_reads_the_credentials_and_set_sends_only_the_given_settings() {
     );
 
     assert_eq!(
-        fake.run("notify set ops --severity critical --no-credentials")
+        fake.run("notify set ops --severity critical --no-credentials --skip-test")
             .code,
         Some(0)
     );
@@ -39,6 +39,7 @@ fn notify_add_reads_the_credentials_and_set_sends_only_the_given_settings() {
         request_id: sent.request_id.clone(),
         name: "ops".into(),
         replace: true,
+        skip_test: true,
         severity: Some(v1::Severity::Critical.into()),
         credentials: Some(v1::NotifyCredentials::default()),
         ..Default::default()
@@ -50,7 +51,7 @@ fn notify_add_reads_the_credentials_and_set_sends_only_the_given_settings() {
 fn notify_set_needs_a_setting() {
     let fake = Fake::start();
     fake.state().feature_level = 4;
-    let refused = fake.run("notify set ops");
+    let refused = fake.run("notify set ops --skip-test");
     assert_eq!(refused.code, Some(2));
     assert!(refused.stderr.contains("specify a setting"), "{refused:?}");
     assert!(fake.state().notify_target.is_none());

@@ -3,8 +3,8 @@
 use drover_notify::{Entry, Notification, Status, validate};
 use drover_proto::v1::command::Kind;
 use drover_proto::v1::{
-    ListNotifyTargetsRequest, ListNotifyTargetsResponse, NotifyTargetStatus, Problem, SetNotifyTargetRequest,
-    Severity, StoredNotifyTarget, TestNotifyTargetRequest,
+    ListNotifyTargetsRequest, ListNotifyTargetsResponse, NotifyCredentials, NotifyTarget, NotifyTargetStatus,
+    Problem, SetNotifyTargetRequest, Severity, StoredNotifyTarget, TestNotifyTargetRequest,
 };
 use drover_proto::{ApiError, Code};
 use drover_state::{State, checked_target, shown_target};
@@ -33,7 +33,6 @@ pub(crate) fn list(
 }
 
 /// Adds or changes a target. Tests it first, so that a wrong address or login is found now and not when a host is lost.
-/// A new severity needs no test, so it can be set while the server is down.
 pub(crate) async fn set(
     call: Call,
     mut request: SetNotifyTargetRequest,
@@ -44,12 +43,15 @@ pub(crate) async fn set(
         return first;
     }
     let stored = call.api.consensus.read(|state| checked_target(state, &request))?;
-    if !call
-        .api
-        .consensus
-        .read(|state| state.changes_only_severity(&stored))
-    {
-        send_test(&call, stored, &request_id).await?;
+    let needs_test = (call.api.consensus).read(|state| state.needs_notify_test(&request, &stored));
+    let (target, credentials) = valid_settings(stored)?;
+    if needs_test {
+        let remedy = match request.replace {
+            true => "; `--skip-test` (REST: `skip_test`) stores the change without a test",
+            false => "",
+        };
+        let sent = send_test(&call, &target, &credentials, &request_id).await;
+        sent.map_err(|reason| ApiError::new(Code::NotifyFailed, reason + remedy))?;
     }
     call.change(&request_id, Kind::SetNotifyTarget(request)).await
 }
@@ -63,7 +65,9 @@ pub(crate) async fn test(
     let stored = consensus.read(|state| state.notify_target(name).cloned())?;
     let mut request_id = String::new();
     call.api.ensure_id(&mut request_id);
-    send_test(&call, stored.clone(), &request_id).await?;
+    let (target, credentials) = valid_settings(stored.clone())?;
+    let sent = send_test(&call, &target, &credentials, &request_id).await;
+    sent.map_err(|reason| ApiError::new(Code::NotifyFailed, reason))?;
     // The target may have been replaced during the test.
     let repair = consensus.read(|state| {
         let is_same = state.notify_target(name).is_ok_and(|now| *now == stored);
@@ -75,26 +79,33 @@ pub(crate) async fn test(
     Ok(consensus.read(|state| with_failure(state, &stored)))
 }
 
-async fn send_test(call: &Call, stored: StoredNotifyTarget, request_id: &str) -> Result<(), ApiError> {
+fn valid_settings(stored: StoredNotifyTarget) -> Result<(NotifyTarget, NotifyCredentials), ApiError> {
     let (target, credentials) = (
         stored.target.unwrap_or_default(),
         stored.credentials.unwrap_or_default(),
     );
     validate(&target, &credentials)?;
+    Ok((target, credentials))
+}
+
+/// The error has the server's reason.
+async fn send_test(
+    call: &Call,
+    target: &NotifyTarget,
+    credentials: &NotifyCredentials,
+    request_id: &str,
+) -> Result<(), String> {
     let sender = &call.api.notify_sender;
     let (what, sent) = if target.heartbeat_ms == 0 {
         let notification = test_notification(call, &target.name, request_id);
         (
             "test message",
-            sender.send(&target, &credentials, &notification).await,
+            sender.send(target, credentials, &notification).await,
         )
     } else {
-        ("heartbeat", sender.heartbeat(&target, &credentials).await)
+        ("heartbeat", sender.heartbeat(target, credentials).await)
     };
-    sent.map_err(|error| {
-        let message = format!("the {what} to {} failed: {error}", target.name);
-        ApiError::new(Code::NotifyFailed, message)
-    })
+    sent.map_err(|error| format!("the {what} to {} failed: {error}", target.name))
 }
 
 /// Its ID follows from the request's, so a receiver can recognize a test that the next leader repeats.

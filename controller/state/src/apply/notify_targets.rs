@@ -8,13 +8,15 @@ use super::{Applied, Tx, applied};
 use crate::notify_targets::{check_enabled, checked_target, shown_target};
 
 impl Tx<'_> {
-    /// The leader has already sent the target a test message, unless only its severity changes.
+    /// The leader has already sent the target a test message, if the request needs one.
     pub(super) fn set_notify_target(&mut self, request: &SetNotifyTargetRequest) -> Applied {
         let mut stored = checked_target(self.state, request)?;
         let name = &request.name;
-        // Without a test, the target still fails, and still has to get what it has missed.
-        let still_fails =
-            self.state.changes_only_severity(&stored) && self.state.notify_failure(name).is_some();
+        // Without a test, the target still fails, and still has to get what it has missed. A heartbeat misses nothing.
+        let still_fails = !self.state.needs_notify_test(request, &stored)
+            && self.state.notify_failure(name).is_some()
+            && self.state.notify_target(name).is_ok_and(gets_messages)
+            && gets_messages(&stored);
         if request.replace {
             if !still_fails {
                 self.state.forget_deliveries(name);
@@ -50,6 +52,10 @@ impl Tx<'_> {
             message,
         );
     }
+}
+
+fn gets_messages(stored: &StoredNotifyTarget) -> bool {
+    (stored.target.as_ref()).is_some_and(|target| target.heartbeat_ms == 0)
 }
 
 fn target_response(stored: &StoredNotifyTarget) -> CommandResponse {

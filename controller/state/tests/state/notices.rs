@@ -160,6 +160,30 @@ fn a_new_severity_does_not_end_a_failure() {
 }
 
 #[test]
+fn an_untested_change_keeps_the_failure_and_the_missed_message() {
+    let mut c = cluster();
+    c.ok(result(&c, "ops", "timed out"));
+    let change = |heartbeat_ms: u64| {
+        Kind::SetNotifyTarget(SetNotifyTargetRequest {
+            name: "ops".into(),
+            replace: true,
+            url: Some("https://hooks.example.com/new".into()),
+            heartbeat_ms: Some(heartbeat_ms),
+            skip_test: true,
+            ..SetNotifyTargetRequest::default()
+        })
+    };
+    c.ok(change(0));
+    assert_eq!(c.state.notify_failure("ops").unwrap().message, "timed out");
+    assert_eq!(pending(&c, "ops"), [(News::Began, "host/host1")]);
+    c.ok(change(300_000));
+    assert!(
+        c.state.delivery("ops").is_none(),
+        "a heartbeat needs a new courier"
+    );
+}
+
+#[test]
 fn a_result_does_not_count_for_the_replacement_of_its_target() {
     let mut c = cluster();
     let late = result(&c, "ops", "");

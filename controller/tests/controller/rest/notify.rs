@@ -105,6 +105,28 @@ async fn target_is_stored_only_after_a_test_and_keeps_its_secrets() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn valid_change_is_stored_without_a_test_on_request() {
+    let (cluster, receiver) = (Cluster::start(1, &patient()).await, Receiver::start().await);
+    let admin = Http::with_role(&cluster, 0, Role::Admin).await;
+    let path = "/notify-targets/chat";
+    let mut change = receiver.at("/refuses");
+    change["skip_test"] = json!(true);
+    assert_eq!(admin.post(path, change.clone()).await.refusal(400).1, "skip_test");
+    admin.post(path, receiver.at("/hook")).await.done();
+
+    let refused = admin.patch(path, receiver.at("/refuses")).await;
+    assert_eq!(refused.refusal(409).0, "notify_failed");
+    assert!(refused.text.contains("--skip-test"), "{refused:?}");
+    let invalid = json!({"from": "ops@example.com", "skip_test": true});
+    assert_eq!(admin.patch(path, invalid).await.refusal(400).1, "from");
+    admin.patch(path, change).await.done();
+    assert_eq!(receiver.calls(), ["POST /hook -", "POST /refuses -"]);
+
+    let tested = admin.post("/notify-targets/chat/test", json!({})).await;
+    assert!(tested.text.contains("channel is archived"), "{tested:?}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn hung_target_delays_no_other_change() {
     let (cluster, receiver) = (Cluster::start(1, &patient()).await, Receiver::start().await);
     let admin = Http::with_role(&cluster, 0, Role::Admin).await;

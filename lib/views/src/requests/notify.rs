@@ -33,6 +33,8 @@ pub struct NotifyTargetSettings {
     pub from: Option<String>,
     /// CA certificates to trust in addition to the system's, in PEM. Default, or empty: none.
     pub ca_pem: Option<String>,
+    /// Store a change without a test, for example while the server is down. Not for a new target. Default: false.
+    pub skip_test: Option<bool>,
 }
 
 /// The credentials of a notification target: a username with a password, or a token.
@@ -72,6 +74,7 @@ impl NotifyTargetSettings {
             smtp_security,
             from,
             ca_pem,
+            skip_test,
         } = self;
         v1::SetNotifyTargetRequest {
             request_id: String::new(),
@@ -85,6 +88,7 @@ impl NotifyTargetSettings {
             smtp_security: smtp_security.map(|security| v1::SmtpSecurity::from(security).into()),
             from,
             ca_pem,
+            skip_test: skip_test.unwrap_or_default(),
             credentials: credentials.map(|given| v1::NotifyCredentials {
                 username: given.username.unwrap_or_default(),
                 password: given.password.unwrap_or_default(),
