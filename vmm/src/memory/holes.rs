@@ -54,6 +54,11 @@ pub fn is_known_hole(file: &File, first: u64, count: u64) -> bool {
     count > 0 && cached::pages(file, first.saturating_mul(PAGE), count.saturating_mul(PAGE)) == Some(0)
 }
 
+/// As [`is_known_hole`], for a large range. If it has content, the kernel stops at the first page instead of counting all.
+pub(super) fn is_large_known_hole(file: &File, first: u64, count: u64) -> bool {
+    confirmed_length(file, first, count, |_| 0) >= count
+}
+
 /// Whether the kernel confirms that none of these pages is a hole. Unlike `SEEK_HOLE`, this takes no lock of the file and
 /// looks at no other pages. Never before Linux 6.5: mincore(2) reports every page as present to a process that may not open
 /// the file for writing, such as a sandboxed VMM.

@@ -20,12 +20,13 @@ use std::ptr::NonNull;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Mutex, PoisonError, RwLock, RwLockReadGuard};
 
-use drover_migration::vm::{Layout, PAGE_SIZE, PageSet, Region};
+use drover_migration::vm::{Layout, PAGE_SIZE, Region};
 use drover_proto::{ApiError, Code};
 use nix::errno::Errno;
 use nix::fcntl::{FallocateFlags, FcntlArg, OFlag, fallocate, fcntl};
 use nix::sys::mman::{ProtFlags, mprotect};
 use vm_memory::bitmap::{AtomicBitmap, Bitmap};
+use vm_memory::mmap::MmapRegionBuilder;
 use vm_memory::{
     Bytes, FileOffset, GuestAddress, GuestMemoryBackend, GuestMemoryMmap, GuestMemoryRegion, GuestRegionMmap,
     MemoryRegionAddress,
@@ -42,6 +43,7 @@ pub mod sigbus;
 pub mod slots;
 pub mod uffd;
 mod userfault;
+mod written;
 
 /// End of the memory below 4 GiB, and start of the hole.
 pub const HOLE_START: u64 = 3 << 30;
@@ -250,17 +252,24 @@ impl Memory {
     pub fn map_file(file: &File, layout: Layout, huge_pages: bool) -> Result<Self, ApiError> {
         let bytes = total_bytes(&layout);
         let pieces = split_regions(&layout, PIECE_BYTES_MAX);
-        let mut ranges = Vec::with_capacity(pieces.len());
+        let mut regions = Vec::with_capacity(pieces.len());
         let mut offset = 0;
         for region in &pieces {
             let len = usize::try_from(region.len).map_err(|error| memory_error("size", error))?;
             let file = file
                 .try_clone()
                 .map_err(|error| memory_error("duplicate", error))?;
-            ranges.push((GuestAddress(region.gpa), len, Some(FileOffset::new(file, offset))));
+            let mapping = MmapRegionBuilder::new_with_bitmap(len, written::new_bitmap(len))
+                .with_file_offset(FileOffset::new(file, offset))
+                .with_mmap_prot(libc::PROT_READ | libc::PROT_WRITE)
+                .with_mmap_flags(libc::MAP_NORESERVE | libc::MAP_SHARED)
+                .build()
+                .map_err(|error| memory_error("map", error))?;
+            let placed = GuestRegionMmap::new(mapping, GuestAddress(region.gpa));
+            regions.push(placed.ok_or_else(|| memory_error("map", "a region ends beyond the last address"))?);
             offset += region.len;
         }
-        let mapped = Mapped::from_ranges_with_files(&ranges).map_err(|error| memory_error("map", error))?;
+        let mapped = Mapped::from_regions(regions).map_err(|error| memory_error("map", error))?;
         if huge_pages {
             mapped.iter().for_each(|region| backing::advise(region, true));
         }
@@ -516,36 +525,17 @@ impl Memory {
             .read_exact_volatile_from(at, from, 8)
             .map_err(|error| memory_error("read", error))
     }
-
-    /// Clears the marks of pages written by the VMM.
-    pub fn forget_written(&self) {
-        for region in self.mapped.iter() {
-            (**region).bitmap().reset();
-        }
-    }
-
-    /// Adds to `into` the pages written by the VMM since the last call or [`Self::forget_written`], and clears their
-    /// marks.
-    pub fn fetch_written(&self, into: &mut PageSet) {
-        let mut first = 0;
-        for (index, piece) in self.pieces.iter().enumerate() {
-            into.merge_at(first, &self.take_written(index), piece.len / PAGE);
-            first += piece.len / PAGE;
-        }
-    }
-
-    /// Returns the marks of one of [`Self::pieces`] as a bitmap, and clears them.
-    pub(crate) fn take_written(&self, piece: usize) -> Vec<u64> {
-        (**self.region(piece)).bitmap().get_and_reset()
-    }
 }
 
-/// Makes whole pages of `region`, `len` bytes from `offset` on, a hole of its file.
+/// Makes whole pages of `region`, `len` bytes from `offset` on, a hole of its file. All holes must be made here: see
+/// [`written`].
 pub(crate) fn punch_hole(region: &GuestRegionMmap<AtomicBitmap>, offset: u64, len: u64) -> io::Result<()> {
     let file = region.file_offset().expect("every region is a piece of the file");
     let signed = |value: u64| i64::try_from(value).map_err(io::Error::other);
     let mode = FallocateFlags::FALLOC_FL_PUNCH_HOLE | FallocateFlags::FALLOC_FL_KEEP_SIZE;
-    fallocate(file.file(), mode, signed(file.start() + offset)?, signed(len)?).map_err(io::Error::from)
+    let punched = fallocate(file.file(), mode, signed(file.start() + offset)?, signed(len)?);
+    written::set_touched(region);
+    punched.map_err(io::Error::from)
 }
 
 fn page_count(bytes: usize) -> Result<u64, ApiError> {

@@ -1,6 +1,7 @@
 use std::os::unix::fs::MetadataExt;
 
 use drover_capabilities::{Capability, require};
+use drover_migration::vm::PageSet;
 
 use super::*;
 

@@ -11,6 +11,8 @@
 //! ascending order, and the bits of the others are ignored. So a large guest keeps its huge mappings, and writes without
 //! faults, wherever the first round has not arrived yet.
 //!
+//! The logs of untouched slots are not read; `memory/written.rs` explains why that loses no write.
+//!
 //! KVM's dirty rings are not used: on hosts with kvm_pvm (Linux 6.18) a ring overflows, and pages are missing. Whoever adds them must also repeat
 //! `KVM_RESET_DIRTY_RINGS` until all entries are reset, since a signal can end it early.
 
@@ -100,6 +102,16 @@ fn slots(memory: &Memory) -> impl Iterator<Item = Slot> {
     })
 }
 
+/// The slots that may have dirty pages.
+fn touched_slots(memory: &Memory) -> Vec<Slot> {
+    let slots = memory.touched_pieces().map(|(piece, pages)| Slot {
+        number: u32::try_from(piece).expect("every piece has a slot"),
+        first: pages.first,
+        pages: pages.count,
+    });
+    slots.collect()
+}
+
 fn log_fault(what: &str, error: impl std::fmt::Display) -> ApiError {
     ApiError::new(Code::GuestKvmFailure, format!("dirty log: {what}: {error}"))
 }
@@ -139,14 +151,14 @@ impl Bitmap {
             .map_err(|error| log_fault("protect", error))
     }
 
-    /// Reads KVM's log without protecting pages again, and passes each slot's valid part to `merge`.
+    /// Reads KVM's log of `slots` without protecting pages again, and passes each slot's valid part to `merge`.
     fn read_all(
         &mut self,
         vm: &VmFd,
-        memory: &Memory,
+        slots: &[Slot],
         mut merge: impl FnMut(u64, &[u64], u64),
     ) -> Result<(), ApiError> {
-        slots(memory).try_for_each(|slot| {
+        slots.iter().try_for_each(|&slot| {
             let armed = self.read(vm, slot)?;
             merge(slot.first, &self.words, armed);
             Ok(())
@@ -201,7 +213,7 @@ impl DirtyTracker for Bitmap {
     }
 
     fn fetch(&mut self, vm: &VmFd, memory: &Memory, into: &mut PageSet) -> Result<(), ApiError> {
-        for slot in slots(memory) {
+        for slot in touched_slots(memory) {
             let armed = self.read(vm, slot)?;
             if self.manual_protect {
                 self.protect(vm, slot, armed)?;
@@ -215,18 +227,20 @@ impl DirtyTracker for Bitmap {
     /// Omits the second step of manual protection. The marks of the VMM's own writes take an atomic operation for each
     /// word, so those of a large guest are read by several threads, on the processors that its vCPUs have just left.
     fn fetch_final(&mut self, vm: &VmFd, memory: &Memory, into: &mut PageSet) -> Result<(), ApiError> {
-        let useful = usize::try_from(memory.pages() / PAGES_PER_THREAD).unwrap_or(usize::MAX);
+        let touched = touched_slots(memory);
+        let touched_pages: u64 = touched.iter().map(|slot| slot.pages).sum();
+        let useful = usize::try_from(touched_pages / PAGES_PER_THREAD).unwrap_or(usize::MAX);
         let helpers = useful.min(self.threads).saturating_sub(1);
         let into = Mutex::new(into);
         let merge = |first, words: &[u64], pages| {
             let mut into = into.lock().unwrap_or_else(PoisonError::into_inner);
             into.merge_at(first, words, pages);
         };
-        let unread = Mutex::new(slots(memory).enumerate());
+        let unread = Mutex::new(touched.iter());
         let read_marks = || {
             let next = || unread.lock().unwrap_or_else(PoisonError::into_inner).next();
-            while let Some((piece, slot)) = next() {
-                merge(slot.first, &memory.take_written(piece), slot.pages);
+            while let Some(slot) = next() {
+                merge(slot.first, &memory.take_written(slot.number as usize), slot.pages);
             }
         };
         thread::scope(|scope| {
@@ -236,7 +250,7 @@ impl DirtyTracker for Bitmap {
                     .name("dirty-log".to_owned())
                     .spawn_scoped(scope, read_marks);
             }
-            let read = self.read_all(vm, memory, merge);
+            let read = self.read_all(vm, &touched, merge);
             read_marks();
             read
         })
@@ -245,7 +259,7 @@ impl DirtyTracker for Bitmap {
     /// With manual protection the log is only read: the pages stay in it, and the guest can write to them without a
     /// fault.
     fn peek(&mut self, vm: &VmFd, memory: &Memory, into: &mut PageSet) -> Result<(), ApiError> {
-        self.read_all(vm, memory, |first, words, pages| {
+        self.read_all(vm, &touched_slots(memory), |first, words, pages| {
             into.merge_at(first, words, pages)
         })
     }
