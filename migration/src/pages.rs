@@ -215,10 +215,19 @@ impl PageSet {
     }
 
     /// Empties the set, and passes each word that was not zero to `take`, with its index.
-    pub(crate) fn drain_words(&mut self, mut take: impl FnMut(usize, u64)) {
-        let blocks = self.words.chunks_mut(BLOCK_WORDS).enumerate();
+    pub(crate) fn drain_words(&mut self, take: impl FnMut(usize, u64)) {
+        let count = self.words.len() as u64 * 64;
+        self.drain_words_of(Run { first: 0, count }, take);
+    }
+
+    /// As [`Self::drain_words`], for only the words that contain the pages of `run`.
+    pub(crate) fn drain_words_of(&mut self, run: Run, mut take: impl FnMut(usize, u64)) {
+        let length = self.words.len();
+        let clamp = |word: u64| usize::try_from(word).map_or(length, |word| word.min(length));
+        let (start, end) = (clamp(run.first / 64), clamp(run.end().div_ceil(64)));
+        let blocks = self.words[start..end].chunks_mut(BLOCK_WORDS).enumerate();
         for (number, block) in blocks.filter(|(_, block)| !is_empty(block)) {
-            for (index, word) in (number * BLOCK_WORDS..)
+            for (index, word) in (start + number * BLOCK_WORDS..)
                 .zip(block)
                 .filter(|(_, word)| **word != 0)
             {

@@ -9,6 +9,7 @@ use std::time::{Duration, Instant};
 use drover_proto::{ApiError, Code};
 
 use crate::convergence::Costs;
+use crate::pages::Run;
 pub use crate::pages::{Layout, PAGE_SIZE, PageSet, Region};
 use crate::post_copy::{self, PostCopyVm};
 
@@ -31,6 +32,11 @@ pub trait SourceVm: Sync {
     fn peek_dirty(&self, into: &mut PageSet) -> Result<(), ApiError> {
         let _ = into;
         Ok(())
+    }
+    /// Ranges that contain all pages that the last `fetch_dirty` or `peek_dirty` added. The engine looks at no other part
+    /// of that set, which shortens the blackout of a sparse guest. `None`: they may be anywhere.
+    fn dirty_ranges(&self) -> Option<Vec<Run>> {
+        None
     }
     /// Copies pages `first..` into `out` (whole pages, all of one region). The guest may be writing meanwhile: a torn page
     /// is dirty again.

@@ -294,6 +294,9 @@ impl<'env, S: Stream + 'env, D: Dial<S>> Driver<'_, 'env, S, D> {
                 if self.control.post_copy_requested() {
                     protocol.request_post_copy();
                 }
+                if matches!(event, Event::DirtyFetched(_) | Event::DirtyPeeked(_)) {
+                    protocol.set_dirty_ranges(self.vm.dirty_ranges());
+                }
                 if matches!(event, Event::DirtyFetched(_)) && self.vm.disks_are_behind() {
                     protocol.forget_flush();
                 }

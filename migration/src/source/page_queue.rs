@@ -31,6 +31,8 @@ pub(super) struct PageQueue {
     deferred: u64,
     /// The emptied set of the last dirty log. Faulting in a new one takes longer than reading it.
     spare: Option<PageSet>,
+    /// The ranges outside of which the next dirty log is empty, if they are known.
+    dirty_ranges: Option<Vec<Run>>,
     /// Seeded bug for checking the tests: drop pages that were deferred because the guest rewrote them.
     drop_deferred: bool,
 }
@@ -44,6 +46,7 @@ impl PageQueue {
             rewritten: IndexedSet::empty(pages),
             deferred: 0,
             spare: None,
+            dirty_ranges: None,
             drop_deferred,
         }
     }
@@ -53,9 +56,14 @@ impl PageQueue {
         self.spare.take()
     }
 
+    /// Announces that all pages of the next dirty log, and only of that one, are within `ranges`.
+    pub fn set_dirty_ranges(&mut self, ranges: Option<Vec<Run>>) {
+        self.dirty_ranges = ranges;
+    }
+
     /// Keeps `set` for the next dirty log, without its pages.
     pub fn keep_spare(&mut self, mut set: PageSet) {
-        set.drain_words(|_, _| {});
+        drain(&mut set, self.dirty_ranges.take(), |_, _| {});
         self.spare = Some(set);
     }
 
@@ -93,7 +101,7 @@ impl PageQueue {
     /// Moves `rewritten`, the pages written since the round began, to the next round, whether or not they were already
     /// sent.
     pub fn defer_rewritten(&mut self, mut rewritten: PageSet) {
-        rewritten.drain_words(|at, bits| {
+        drain(&mut rewritten, self.dirty_ranges.take(), |at, bits| {
             self.deferred += self.pending.remove(at, bits) + self.hot.remove(at, bits);
             self.rewritten.insert(at, bits);
         });
@@ -116,7 +124,7 @@ impl PageQueue {
     pub fn next_round(&mut self, mut dirty: PageSet) -> u64 {
         self.requeue_rewritten();
         let mut written = self.hot.count();
-        dirty.drain_words(|at, bits| {
+        drain(&mut dirty, self.dirty_ranges.take(), |at, bits| {
             let cold = bits & !self.hot.word(at);
             written += u64::from(cold.count_ones());
             self.pending.insert(at, cold);
@@ -124,6 +132,17 @@ impl PageQueue {
         self.spare = Some(dirty);
         written
     }
+}
+
+/// As [`PageSet::drain_words`], for a dirty log that is empty outside of `ranges`.
+fn drain(log: &mut PageSet, ranges: Option<Vec<Run>>, mut take: impl FnMut(usize, u64)) {
+    let Some(ranges) = ranges else {
+        return log.drain_words(take);
+    };
+    for range in ranges {
+        log.drain_words_of(range, &mut take);
+    }
+    debug_assert_eq!(log.count(), 0, "the VM's dirty ranges contain all dirty pages");
 }
 
 #[cfg(test)]
@@ -178,6 +197,17 @@ mod tests {
         assert_eq!(queue.take_spare(), Some(PageSet::empty(PAGES)));
         queue.next_round(set(&[299].into()));
         assert_eq!(queue.take_spare(), Some(PageSet::empty(PAGES)));
+    }
+
+    #[test]
+    fn dirty_ranges_lose_no_page_at_their_edges_and_apply_to_one_log() {
+        let mut queue = PageQueue::full(PAGES, false);
+        taken(&mut queue, PAGES);
+        let ranges = [(63, 2), (200, 1000), (5000, 1)].map(|(first, count)| Run { first, count });
+        queue.set_dirty_ranges(Some(ranges.into()));
+        queue.next_round(set(&[63, 64, 200, 299].into()));
+        queue.next_round(set(&[130].into()));
+        assert_eq!(taken(&mut queue, PAGES), [63, 64, 130, 200, 299]);
     }
 
     proptest! {

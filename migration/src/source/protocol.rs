@@ -60,7 +60,7 @@ use crate::codec::{HelloAck, Message, PageAnswer, Ready, RoundEnd, bad_frame};
 use crate::convergence::{self, Decision, FLUSHES_MAX, Flush, Sample, Trend};
 use crate::handshake::{self, Negotiated, feature};
 use crate::meter::Meter;
-use crate::pages::{PAGE_SIZE, PageSet};
+use crate::pages::{PAGE_SIZE, PageSet, Run};
 use crate::post_copy;
 use crate::source::events::{Action, Config, Event, Outcome, Sent};
 use crate::source::page_queue::PageQueue;
@@ -327,6 +327,11 @@ impl SourceProtocol {
     /// [`Action::FetchDirty`] or [`Action::PeekDirty`]; the set returns with their event.
     pub fn lend_page_set(&mut self) -> Option<PageSet> {
         self.queue.take_spare()
+    }
+
+    /// Passes on [`crate::vm::SourceVm::dirty_ranges`] for the set of the next event.
+    pub(super) fn set_dirty_ranges(&mut self, ranges: Option<Vec<Run>>) {
+        self.queue.set_dirty_ranges(ranges);
     }
 
     /// Whether the VM was, or may have been, paused.

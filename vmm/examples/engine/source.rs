@@ -8,6 +8,7 @@ use std::time::Instant;
 
 use anyhow::{Context, Result, ensure};
 use drover_migration::Control;
+use drover_migration::codec::Run;
 use drover_migration::source::{self, ConnectionKind, Outcome, Params};
 use drover_migration::transport::{IDLE_TIMEOUT, connect, connect_plain};
 use drover_migration::vm::{Layout, PageSet, SourceVm};
@@ -209,6 +210,10 @@ impl SourceVm for Source<'_> {
 
     fn peek_dirty(&self, into: &mut PageSet) -> Result<(), ApiError> {
         self.fetch_dirty(into)
+    }
+
+    fn dirty_ranges(&self) -> Option<Vec<Run>> {
+        Some(self.memory.touched_ranges())
     }
 
     fn read_pages(&self, first: u64, out: &mut [u8]) {

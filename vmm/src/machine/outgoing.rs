@@ -11,6 +11,7 @@ use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
+use drover_migration::codec::Run;
 use drover_migration::convergence::Costs;
 use drover_migration::disks::Mirror;
 use drover_migration::source::{self, ConnectionKind, Outcome, Params};
@@ -114,6 +115,10 @@ impl SourceVm for Source<'_> {
 
     fn peek_dirty(&self, into: &mut PageSet) -> Result<(), ApiError> {
         self.machine.built().peek_dirty(into)
+    }
+
+    fn dirty_ranges(&self) -> Option<Vec<Run>> {
+        Some(self.machine.built().memory().touched_ranges())
     }
 
     fn read_pages(&self, first: u64, out: &mut [u8]) {
