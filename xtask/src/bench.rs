@@ -98,7 +98,8 @@ usage: cargo xtask bench migration|engine|storage|backup|failover|drain|api|scal
 
   migration        one guest moved by us and by QEMU in turns
   engine           the migration engine's CPU time (rows plaintext, tls) beside its limits (copy, cipher), its serial stages
-                   (serial), and the bytes sent for a hot set (sparse-32G, sparse-128G); needs no KVM
+                   (serial), the bytes sent for a hot set (sparse-32G, sparse-128G), and the last round of a sparse guest
+                   (idle-1T, beside tls); needs no KVM
   storage          disks that move while the guest writes (rows move, move-slow, move-1T, and move-busy if it is named), moves
                    and clones of a stopped VM's disk (move-offline, clone-xfs, clone-ceph), requests on Ceph
                    (rbd-read-1, rbd-read-32, rbd-write-32), and a failover on Ceph (rbd-failover)

@@ -29,6 +29,7 @@ pub fn render(runs: &[Run], size_mib: u64) -> String {
     table.add_cpu_times();
     table.add_serial_stages();
     table.add_sparse_guests();
+    table.add_last_round();
     table.add_estimate();
     table.text
 }
@@ -109,6 +110,20 @@ impl Table<'_> {
         }
         self.add(&format!("**bytes of `{large}`, over `{small}`**"), 2, |run| {
             Some(run.get(&large)?.bytes as f64 / run.get(&small)?.bytes as f64)
+        });
+    }
+
+    /// A real blackout also has KVM's log, and the pause, state and commit, which take much longer than this round.
+    fn add_last_round(&mut self) {
+        let (small, large) = (Row::Tls, Row::IdleHuge);
+        for row in [small, large] {
+            self.add_of(row, "pause to end of last round, ms", 2, |sample| {
+                sample.last_pages_ms
+            });
+        }
+        let label = format!("**last round of `{large}`, over `{small}`, without KVM's log**");
+        self.add(&label, 2, |run| {
+            Some(run.get(&large)?.last_pages_ms / run.get(&small)?.last_pages_ms)
         });
     }
 

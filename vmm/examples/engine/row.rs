@@ -33,6 +33,10 @@ pub enum Row {
     #[value(name = "sparse-128G")]
     #[serde(rename = "sparse-128G")]
     SparseLarge,
+    /// The idle guest of `tls` in 1 TiB
+    #[value(name = "idle-1T")]
+    #[serde(rename = "idle-1T")]
+    IdleHuge,
 }
 
 impl Row {
@@ -41,8 +45,14 @@ impl Row {
         match self {
             Self::SparseSmall => Some(32 << 30),
             Self::SparseLarge => Some(128 << 30),
+            Self::IdleHuge => Some(1 << 40),
             _ => None,
         }
+    }
+
+    /// Whether the guest rewrites a hot set.
+    pub fn writes(self) -> bool {
+        matches!(self, Self::SparseSmall | Self::SparseLarge)
     }
 }
 
@@ -64,6 +74,8 @@ pub struct Sample {
     pub target: CpuTime,
     /// Bytes sent, by the receipt.
     pub bytes: u64,
+    /// From the pause until the target has the last pages, by the receipt.
+    pub last_pages_ms: f64,
     pub rounds: u32,
     pub streams: u32,
     pub hole_queries: HoleQueries,

@@ -114,8 +114,8 @@ fn migrate(memory: &Memory, addr: SocketAddr, request: &Request) -> Result<HoleQ
     let vm = Source {
         memory,
         writer: row
-            .sparse_bytes()
-            .map(|_| Mutex::new(Some(Writer::new(request.used_bytes)))),
+            .writes()
+            .then(|| Mutex::new(Some(Writer::new(request.used_bytes)))),
         timer: (row == Row::Serial).then(HoleTimer::new),
     };
     let mut options = MigrationOptions {

@@ -133,6 +133,7 @@ fn receive_migration(memory: &Memory, request: &Request, replies: &mut dyn Write
     Ok(Sample {
         target,
         bytes: receipt.bytes,
+        last_pages_ms: receipt.blackout_us.map_or(0, |parts| parts.last_pages) as f64 / 1e3,
         rounds: receipt.rounds,
         streams: receipt.streams,
         allocations: vm.log.map(AllocationLog::total).unwrap_or_default(),

@@ -27,8 +27,9 @@ fn every_row_is_measured_and_reported() {
         run[&Row::SparseLarge].bytes > serial.bytes + BYTES / 64,
         "{run:?}"
     );
+    assert!(run[&Row::IdleHuge].last_pages_ms > 0.0, "{run:?}");
     let table = report::render(&[run], BYTES >> 20);
-    assert_eq!(table.matches("| **").count(), 5, "{table}");
+    assert_eq!(table.matches("| **").count(), 6, "{table}");
 }
 
 #[test]
@@ -61,6 +62,17 @@ fn only_huge_pages_with_several_streams_count_as_serial() {
     let total = log.total();
     assert_eq!((total.cpu_ms, total.shared_cpu_ms), (15.0, 12.0));
     assert_eq!(total.streams_per_huge_page, 1.5);
+}
+
+#[test]
+fn last_round_of_the_huge_guest_is_divided_by_that_of_the_small_one() {
+    let sample = |last_pages_ms| Sample {
+        last_pages_ms,
+        ..Sample::default()
+    };
+    let run = Run::from([(Row::Tls, sample(0.5)), (Row::IdleHuge, sample(0.75))]);
+    let table = report::render(&[run], 1024);
+    assert!(table.contains("without KVM's log** | 1.50 |"), "{table}");
 }
 
 #[test]
