@@ -96,7 +96,8 @@ const BENCHMARKS: [(&str, &[&str]); 14] = [
 const USAGE: &str = "\
 usage: cargo xtask bench migration|engine|storage|backup|failover|drain|api|scale|vmm|disk|net|limits|firewall|firmware [options]
 
-  migration        one guest moved by us and by QEMU in turns
+  migration        one guest moved by us and by QEMU in turns, beside a plain TCP copy; and our blackout with 128 vCPUs
+                   (idle-128vcpu) and with 1 TiB (sparse-1T), beside a small guest's
   engine           the migration engine's CPU time (rows plaintext, tls) beside its limits (copy, cipher), its serial stages
                    (serial), the bytes sent for a hot set (sparse-32G, sparse-128G), and the last round of a sparse guest
                    (idle-1T, beside tls); needs no KVM

@@ -20,6 +20,7 @@
 mod api;
 mod backup;
 mod beside;
+mod blackout_comparison;
 mod blackout_parts;
 mod chart;
 mod configuration;
@@ -52,7 +53,6 @@ mod qmp;
 mod report;
 mod result;
 mod slow_storage;
-mod sparse;
 mod storage;
 mod summary;
 mod svg;

@@ -25,6 +25,9 @@ const MADE_BY: &str = "cargo xtask bench migration";
 /// Each host offers memory for this many of the largest guests: one, and its predecessors while they are being removed.
 const GUESTS_PER_HOST: u64 = 3;
 
+/// Guests with more vCPUs than this need hosts that offer more CPUs than those of the test cluster.
+const VCPUS_OF_SMALL_GUEST_MAX: u32 = 16;
+
 /// The options of this benchmark.
 #[derive(clap::Args)]
 pub struct Arguments {
@@ -159,9 +162,15 @@ fn start_cluster(arguments: &Arguments, workloads: &[Workload]) -> Result<Cluste
     let mut cluster = Cluster::start(&setup)?;
     let sizes = workloads.iter().map(|workload| workload.memory_mib);
     let needed_mib = GUESTS_PER_HOST * sizes.fold(arguments.tail_workload.memory_mib, u64::max);
-    if needed_mib > setup.host_memory_mib {
+    let counts = workloads.iter().map(|workload| workload.vcpus);
+    let vcpus = counts.fold(arguments.tail_workload.vcpus, u32::max);
+    if needed_mib > setup.host_memory_mib || vcpus > VCPUS_OF_SMALL_GUEST_MAX {
         for host in HOSTS {
-            cluster.enlarge_host(host, needed_mib);
+            if vcpus > VCPUS_OF_SMALL_GUEST_MAX {
+                cluster.configure_agent(host, "cpus", vcpus.into());
+            }
+            // The size always changes, so this waits for the restarted agent.
+            cluster.enlarge_host(host, needed_mib.max(setup.host_memory_mib + 1));
         }
     }
     Ok(cluster)

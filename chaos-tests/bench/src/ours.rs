@@ -111,9 +111,10 @@ impl<'a> Vm<'a> {
             name,
             &host_name(at),
             workload.memory_mib,
-            workload.vcpus,
+            workload.started_vcpus(),
             workload.parameters,
         );
+        spec.vcpus = workload.vcpus;
         spec.disks = disks;
         cluster.client.create_vm(&spec, true).map_err(to_error)?;
         let console = Console {

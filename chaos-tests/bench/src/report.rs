@@ -2,12 +2,12 @@
 
 use serde::Serialize;
 
+use crate::blackout_comparison::BlackoutComparison;
 use crate::forecast::Accuracy;
 use crate::host::Host;
-use crate::sparse::Sparse;
 use crate::summary::{Ratio, Summary};
 use crate::tail::Tail;
-use crate::workload::{DISTANT, SPARSE, SPARSE_REFERENCE};
+use crate::workload::{self, DISTANT};
 
 /// The workloads whose comparison shows how a migration scales with memory.
 pub const SCALING: [&str; 2] = ["idle", "idle-8G"];
@@ -30,8 +30,8 @@ pub struct Report {
     pub geometric_mean: Means,
     /// The highest ratios among the same workloads. Null: none was raced.
     pub worst: Option<Worst>,
-    /// Null unless [`SPARSE`] was run.
-    pub sparse: Option<Sparse>,
+    /// One entry for each workload that ran in turns with a smaller guest.
+    pub blackouts: Vec<BlackoutComparison>,
     /// Null unless both workloads of [`SCALING`] were run.
     pub scaling: Option<Scaling>,
     /// Null if no forecast counts.
@@ -87,8 +87,16 @@ pub struct Scaling {
 }
 
 impl Report {
-    /// Adds a workload and updates the figures that span workloads.
+    /// Adds a workload and updates the figures that span workloads. Its reference must be added just before it.
     pub fn add(&mut self, summary: Summary) {
+        let reference = workload::named(summary.name)
+            .ok()
+            .and_then(|found| found.reference);
+        if let Some((reference, previous)) = reference.zip(self.workloads.last())
+            && reference.name == previous.name
+        {
+            self.blackouts.push(BlackoutComparison::of(previous, &summary));
+        }
         self.workloads.push(summary);
         let workloads = &self.workloads;
         let ratios = |part: fn(&Ratio) -> Option<f64>| -> Vec<(&'static str, f64)> {
@@ -118,9 +126,6 @@ impl Report {
         };
         self.forecasts = Accuracy::of(workloads.iter().flat_map(|summary| &summary.runs));
         let named = |name: &str| workloads.iter().find(|summary| summary.name == name);
-        self.sparse = named(SPARSE_REFERENCE.name)
-            .zip(named(SPARSE.name))
-            .and_then(|(small, large)| Sparse::of(small, large));
         let [small, large] = SCALING.map(|name| named(name)?.ours);
         self.scaling = small.zip(large).map(|(small, large)| Scaling {
             total_ratio: large.total_ms / small.total_ms,
@@ -144,7 +149,7 @@ impl Report {
         for &(name, ours_ms, qemu_ms) in rows {
             let mut runs = vec![Run::example(1, Side::Ours, ours_ms)];
             runs.extend(qemu_ms.map(|total_ms| Run::example(1, Side::Qemu, total_ms)));
-            report.add(Summary::new(&crate::workload::named(name).unwrap(), 1, runs));
+            report.add(Summary::new(&workload::named(name).unwrap(), 1, runs));
         }
         report
     }
@@ -193,6 +198,20 @@ mod tests {
     }
 
     #[test]
+    fn each_large_guest_is_compared_with_its_own_reference_runs() {
+        let report = Report::example(&[
+            ("idle-1vcpu", 100.0, None),
+            ("idle-128vcpu", 200.0, None),
+            ("sparse-1G", 100.0, None),
+            ("sparse-256G", 125.0, None),
+            ("sparse-1G", 200.0, None),
+            ("sparse-1T", 300.0, None),
+        ]);
+        let ratios: Vec<_> = report.blackouts.iter().map(|one| one.blackout_ratio).collect();
+        assert_eq!(ratios, [2.0, 1.25, 1.5].map(Some));
+    }
+
+    #[test]
     fn the_json_has_the_documented_shape() {
         let json = json!(Report::example(&[("idle", 10.0, Some(20.0))]));
         let keys = |value: &Value| {
@@ -202,7 +221,7 @@ mod tests {
         };
         assert_eq!(
             keys(&json),
-            "forecasts geometric_mean host scaling skipped sparse stolen_percent tail workloads worst"
+            "blackouts forecasts geometric_mean host scaling skipped stolen_percent tail workloads worst"
         );
         let first = &json["workloads"][0];
         assert_eq!(keys(first), "copy name ours pairs peer qemu ratio runs");

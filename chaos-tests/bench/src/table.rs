@@ -3,12 +3,12 @@
 use comfy_table::presets::ASCII_MARKDOWN;
 use comfy_table::{CellAlignment, Table};
 
+use crate::blackout_comparison::{BLACKOUT_PARTS, BlackoutComparison};
 use crate::blackout_parts;
 use crate::configuration::SHORT_DOWNTIME_MS;
 use crate::forecast::Shares;
 use crate::report::{Report, SCALING, geometric_mean};
 use crate::result::{Measures, Run, Side};
-use crate::sparse::{BLACKOUT_PARTS, Sparse};
 use crate::summary::{Summary, median, paired_ratios};
 use crate::tail::Tail;
 use crate::workload::DISTANT;
@@ -37,7 +37,7 @@ pub fn render(report: &Report) -> String {
     paragraphs.extend(encryption(report));
     paragraphs.extend(comparisons(report));
     paragraphs.extend(notes(report));
-    paragraphs.extend(report.sparse.as_ref().map(sparse));
+    paragraphs.extend(report.blackouts.iter().map(blackouts));
     paragraphs.extend(peer_option(report));
     paragraphs.extend(report.tail.as_ref().map(tail));
     paragraphs.join("\n\n")
@@ -237,17 +237,21 @@ fn comparisons(report: &Report) -> Vec<String> {
 }
 
 /// The ratio of the blackouts, and their parts.
-fn sparse(sparse: &Sparse) -> String {
+fn blackouts(comparison: &BlackoutComparison) -> String {
     let mut table = with_header(["workload", "blackout ms"].into_iter().chain(BLACKOUT_PARTS));
-    for guest in &sparse.guests {
+    for guest in &comparison.guests {
         let mut cells = vec![guest.name.to_owned(), figure(guest.blackout_ms, 1)];
         cells.extend(guest.parts_ms.map(|part_ms| figure(part_ms, 1)));
         table.add_row(cells);
     }
-    let [small, large] = &sparse.guests;
+    let [small, large] = &comparison.guests;
     format!(
-        "The blackout of `{}` is {:.2} times that of `{}`.\n\n{table}",
-        large.name, sparse.blackout_ratio, small.name
+        "The blackout of `{}` is {} times that of `{}`; {} of its {} migrations succeeded.\n\n{table}",
+        large.name,
+        figure(comparison.blackout_ratio, 2),
+        small.name,
+        large.succeeded,
+        large.attempted
     )
 }
 

@@ -82,6 +82,15 @@ impl Workload {
         limit * u32::try_from(self.populated_mib.div_ceil(MIB_PER_TIME_LIMIT)).unwrap_or(1)
     }
 
+    /// The vCPUs that the probe starts. In an idle guest the others keep waiting for their start.
+    pub fn started_vcpus(&self) -> u32 {
+        if self.activity == Activity::Idle {
+            1
+        } else {
+            self.vcpus
+        }
+    }
+
     /// Whether the guest's lost work is measured.
     pub fn measures_work(&self) -> bool {
         self.activity == Activity::FlatOut && !self.upgrade
@@ -149,7 +158,7 @@ const HANDOVER: Workload = Workload {
 };
 
 /// The small guest that [`SPARSE`] is compared with.
-pub const SPARSE_REFERENCE: Workload = Workload {
+const SPARSE_REFERENCE: Workload = Workload {
     name: "sparse-1G",
     about: "1 GiB of memory, 256 MiB of it used, 5,000 pages a second written",
     parameters: "own=256M hot=16M rate=5000",
@@ -162,13 +171,35 @@ pub const SPARSE_REFERENCE: Workload = Workload {
 };
 
 /// Shows the part of the blackout that grows with the size of the memory.
-pub const SPARSE: Workload = Workload {
-    name: "sparse-256G",
-    about: "256 GiB of memory, 256 MiB of it used, in turns with the same guest in 1 GiB",
-    memory_mib: 256 << 10,
+const SPARSE: Workload = Workload {
+    name: "sparse-1T",
+    about: "1 TiB of memory, 256 MiB of it used, in turns with the same guest in 1 GiB",
+    memory_mib: 1 << 20,
     sweep: true,
     reference: Some(&SPARSE_REFERENCE),
     ..SPARSE_REFERENCE
+};
+
+/// The guest that [`MANY_VCPUS`] is compared with.
+const ONE_VCPU: Workload = Workload {
+    name: "idle-1vcpu",
+    about: "256 MiB of memory and one idle vCPU",
+    memory_mib: 256,
+    parameters: "own=64M hot=1M rate=0",
+    populated_mib: 64,
+    pairs: 20,
+    sweep: false,
+    raced: false,
+    ..IDLE
+};
+
+/// Shows the part of the blackout that grows with the number of vCPUs.
+const MANY_VCPUS: Workload = Workload {
+    name: "idle-128vcpu",
+    about: "128 idle vCPUs, in turns with the same guest with one",
+    vcpus: 128,
+    reference: Some(&ONE_VCPU),
+    ..ONE_VCPU
 };
 
 /// Shows whether migrations over a long link keep converging.
@@ -183,7 +214,7 @@ pub const DISTANT: Workload = Workload {
 };
 
 /// All of them, in the order in which they are run.
-pub const ALL: [Workload; 19] = [
+pub const ALL: [Workload; 21] = [
     IDLE,
     Workload {
         name: "idle-plaintext",
@@ -290,7 +321,15 @@ pub const ALL: [Workload; 19] = [
         populated_mib: 4000,
         ..HANDOVER
     },
-    // These two come last, because later migrations between the hosts would expect their long pauses and commits.
+    // These come last, because later migrations between the hosts would expect their long pauses and commits.
+    MANY_VCPUS,
+    Workload {
+        name: "sparse-256G",
+        about: "sparse-1T in 256 GiB, for a machine with less memory",
+        memory_mib: 256 << 10,
+        by_default: false,
+        ..SPARSE
+    },
     SPARSE,
     DISTANT,
     Workload {
@@ -368,7 +407,8 @@ mod tests {
                 "handover-256M",
                 "handover-1G",
                 "handover-4G",
-                "sparse-256G",
+                "idle-128vcpu",
+                "sparse-1T",
                 "hot-64M-20ms"
             ]
         );

@@ -1,4 +1,4 @@
-//! Compares the blackout of a large, mostly empty guest with that of a small one that does the same.
+//! Compares the blackout of a guest with much memory or many vCPUs with that of a small one that does the same.
 
 use serde::Serialize;
 
@@ -10,9 +10,10 @@ pub const BLACKOUT_PARTS: [&str; 5] = ["pause", "last_pages", "state", "commit",
 
 /// The comparison of two workloads that ran in turns.
 #[derive(Clone, Debug, Serialize)]
-pub struct Sparse {
+pub struct BlackoutComparison {
     /// The large guest's blackout divided by the small one's: the median over the pairs in which both runs finished.
-    pub blackout_ratio: f64,
+    /// Null: there is no such pair.
+    pub blackout_ratio: Option<f64>,
     /// The small guest, then the large one.
     pub guests: [Blackout; 2],
 }
@@ -22,23 +23,27 @@ pub struct Sparse {
 pub struct Blackout {
     /// The workload's name.
     pub name: &'static str,
+    /// Number of migrations that succeeded.
+    pub succeeded: usize,
+    /// Number of migrations that were tried.
+    pub attempted: usize,
     /// The whole blackout.
     pub blackout_ms: Option<f64>,
     /// The parts `pause`, `last_pages`, `state`, `commit` and `resume`.
     pub parts_ms: [Option<f64>; 5],
 }
 
-impl Sparse {
-    /// `None` if no pair has finished.
-    pub fn of(small: &Summary, large: &Summary) -> Option<Self> {
+impl BlackoutComparison {
+    /// Compares the runs of equal pair numbers.
+    pub fn of(small: &Summary, large: &Summary) -> Self {
         let ratios = ours(large).filter_map(|run| {
             let other = ours(small).find(|other| other.pair == run.pair)?;
             Some(run.measures?.blackout_ms / other.measures?.blackout_ms)
         });
-        Some(Self {
-            blackout_ratio: median(ratios)?,
+        Self {
+            blackout_ratio: median(ratios),
             guests: [small, large].map(Blackout::of),
-        })
+        }
     }
 }
 
@@ -50,6 +55,8 @@ impl Blackout {
         };
         Self {
             name: summary.name,
+            succeeded: ours(summary).filter(|run| run.measures.is_some()).count(),
+            attempted: ours(summary).count(),
             blackout_ms: summary.ours.map(|medians| medians.blackout_ms),
             parts_ms: BLACKOUT_PARTS.map(part_ms),
         }
@@ -79,9 +86,21 @@ mod tests {
     #[test]
     fn ratio_is_the_median_of_the_finished_pairs() {
         let small = summary(&[1000.0, 2000.0, 4000.0]);
-        let sparse = Sparse::of(&small, &summary(&[3000.0, 2000.0, 5000.0, 9000.0])).unwrap();
-        assert_eq!(sparse.blackout_ratio, 1.25);
-        assert_eq!(sparse.guests[0].parts_ms[..2], [Some(2.0), None]);
-        assert!(Sparse::of(&small, &summary(&[])).is_none());
+        let comparison = BlackoutComparison::of(&small, &summary(&[3000.0, 2000.0, 5000.0, 9000.0]));
+        assert_eq!(comparison.blackout_ratio, Some(1.25));
+        assert_eq!(comparison.guests[0].parts_ms[..2], [Some(2.0), None]);
+        assert_eq!(BlackoutComparison::of(&small, &summary(&[])).blackout_ratio, None);
+    }
+
+    #[test]
+    fn failed_migrations_are_counted_and_left_out_of_the_ratio() {
+        let runs = vec![
+            Run::failed(1, Side::Ours, &anyhow::anyhow!("aborted")),
+            Run::example(2, Side::Ours, 3000.0),
+        ];
+        let comparison = BlackoutComparison::of(&summary(&[1000.0, 2000.0]), &Summary::new(&PLAIN, 2, runs));
+        assert_eq!(comparison.blackout_ratio, Some(1.5));
+        let counts = comparison.guests.map(|guest| (guest.succeeded, guest.attempted));
+        assert_eq!(counts, [(2, 2), (1, 2)]);
     }
 }
