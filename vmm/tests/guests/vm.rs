@@ -286,6 +286,19 @@ fn the_final_fetch_of_a_large_guest_finds_the_vmms_writes_in_every_slot() {
     assert_eq!(dirty.next_pages(&mut 0, 100), written);
 }
 
+#[test]
+fn the_final_fetch_finds_a_write_in_the_slot_after_an_untouched_one() {
+    needs_kvm!();
+    let vm = probe_vm_of(1, 20 << 10, "");
+    vm.start_dirty_log_lazily().unwrap();
+    let mut dirty = PageSet::empty(vm.memory().pages());
+    vm.fetch_dirty(&mut dirty).unwrap();
+    let last = vm.memory().pages() - 1;
+    vm.memory().write_pages(last, &[1; 4096]).unwrap();
+    vm.fetch_final_dirty(&mut dirty).unwrap();
+    assert_eq!(dirty.next_pages(&mut 0, 100), [last]);
+}
+
 /// More than is protected again in one call.
 #[test]
 fn the_log_of_a_larger_memory_begins_anew_everywhere() {
