@@ -125,7 +125,8 @@ usage: cargo xtask bench migration|engine|storage|backup|failover|drain|api|scal
                    receive-frames, receive-bandwidth)
   firewall         TCP's throughput with 100 rules and 1,000 group members, beside none (rows tcp, tcp-no-offload, tcp-small), in
                    an emulated host if this kernel tracks no connections on bridges; the blackout while 50,000 connections are
-                   copied, beside none (rows blackout, blackout-small)
+                   copied, beside none (rows blackout, blackout-small); without KVM: what a guest with 5,000 connections a second
+                   costs its neighbour and its host (rows connections, connections-policy)
   firmware         the time to GRUB's menu (rows grub-bios, grub-uefi), in an emulated host if this machine has no hardware
                    virtualization; the blackout with firmware and a watched screen, beside direct boot (row blackout)
 
@@ -200,8 +201,8 @@ pub fn run(words: &[&str]) -> Outcome<()> {
     let of_cluster = ["migration", "storage", "failover", "drain", "api"].contains(&words[0]);
     let mut bench = Command::new(program);
     bench.args(words);
-    // The packages for the rows with Ceph contain the probe.
-    if has_vm || words[0] == "failover" {
+    // The packages for the rows with Ceph contain the probe. The firewall benchmark always takes the option.
+    if has_vm || ["failover", "firewall"].contains(&words[0]) {
         bench.arg("--probe").arg(build_probe(&target_dir()?)?);
     }
     if options.iter().all(|(name, _)| *name != "--binaries") {
@@ -241,6 +242,7 @@ fn needs_vm(benchmark: &str, options: &[(&str, &str)]) -> bool {
     let parts: Vec<_> = only.flat_map(|(_, parts)| parts.split(',')).collect();
     let needs_none = |part: &&str| match benchmark {
         "backup" => ["listing", "outage", "slow-link"].contains(part),
+        "firewall" => part.starts_with("connections"),
         // The agents of a release do not start without KVM.
         "failover" => part.starts_with("ceph-") && options.iter().any(|(name, _)| *name == "--binaries"),
         _ => false,
@@ -292,6 +294,7 @@ mod tests {
         assert!(!needs_vm("backup", &[("--only", "outage,slow-link")]));
         assert!(needs_vm("backup", &[("--only", "listing,full")]));
         assert!(needs_vm("backup", &[]));
+        assert!(!needs_vm("firewall", &[("--only", "connections")]));
     }
 
     #[test]

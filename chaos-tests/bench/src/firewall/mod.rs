@@ -1,6 +1,10 @@
-//! `cargo xtask bench firewall`: the cost of firewall policies, beside the same work without one.
+//! `cargo xtask bench firewall`: the cost of firewall policies, beside the same work without one, and what a
+//! guest with many connections costs others.
 
+mod agent;
 mod blackout;
+mod churn;
+mod connections;
 mod namespace;
 mod stream;
 mod throughput;
@@ -67,7 +71,10 @@ impl Samples {
 pub fn bench(arguments: &Arguments) -> Result<()> {
     let bench = Bench::without_qemu(&arguments.common)?;
     let streams = throughput::ROWS.iter().map(|row| row.name);
-    let all: Vec<_> = streams.chain(blackout::ROWS.iter().map(|row| row.name)).collect();
+    let all: Vec<_> = streams
+        .chain(blackout::ROWS.iter().map(|row| row.name))
+        .chain(connections::ROWS.iter().map(|row| row.name))
+        .collect();
     let names = bench.chosen(&all, |name| name)?;
     let streams: Vec<_> = (throughput::ROWS.iter())
         .filter(|row| names.contains(&row.name))
@@ -93,7 +100,23 @@ pub fn bench(arguments: &Arguments) -> Result<()> {
         });
         samples.context(row.name)?.add_to(&mut report, row.name, "Mbit/s");
     }
-    bench.write(&report)
+    drop(host);
+    let mut verdict = Ok(());
+    for row in connections::ROWS.iter().filter(|row| names.contains(&row.name)) {
+        if row.has_policies && Capability::BridgeConntrack.missing().is_some() {
+            println!(
+                "{:<16} skipped: this kernel tracks no connections on bridges",
+                row.name
+            );
+            continue;
+        }
+        let figures = connections::measure(&bench, row).context(row.name)?;
+        figures.print(row.name);
+        report.details.insert(row.name, json!(figures));
+        verdict = verdict.and(figures.check().context(row.name));
+    }
+    bench.write(&report)?;
+    verdict
 }
 
 fn start_host(bench: &Bench<'_>) -> Result<EmulatedHost> {

@@ -1,6 +1,7 @@
 //! A network namespace without a name, which ends with this process at the latest.
 
 use std::fs::File;
+use std::os::fd::AsRawFd;
 use std::thread;
 
 use anyhow::{Context, Result};
@@ -15,6 +16,11 @@ impl Namespace {
             unshare(CloneFlags::CLONE_NEWNET).context("creating a network namespace")?;
             Ok(Self(File::open("/proc/thread-self/ns/net")?))
         })
+    }
+
+    /// A path by which other programs can name the namespace.
+    pub fn path(&self) -> String {
+        format!("/proc/{}/fd/{}", std::process::id(), self.0.as_raw_fd())
     }
 
     /// Runs `work` in the namespace, to which its sockets, devices and programs then belong.

@@ -65,6 +65,10 @@ impl End {
         })
     }
 
+    pub fn namespace(&self) -> &Namespace {
+        &self.namespace
+    }
+
     /// Whether an attempt to connect to a port without a listener gets no answer.
     pub fn is_dropped(&self, server: &Self, port: u16) -> Result<bool> {
         let address = SocketAddr::from((server.address, port));

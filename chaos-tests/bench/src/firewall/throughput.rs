@@ -3,7 +3,6 @@
 use std::net::Ipv4Addr;
 
 use anyhow::{Result, ensure};
-use drover_node_agent::Config;
 use drover_node_agent::network::Networks;
 use drover_node_agent::vmm_id::VmmId;
 use drover_proto::v1::{
@@ -11,6 +10,7 @@ use drover_proto::v1::{
 };
 use serde_json::json;
 
+use super::agent::config;
 use super::namespace::Namespace;
 use super::stream::{End, connected};
 use crate::beside::Bench;
@@ -102,20 +102,9 @@ fn desired(number: u32, is_filtered: bool) -> VmDesired {
     }
 }
 
-fn config(bench: &Bench<'_>) -> Result<Config> {
-    let file = bench.subfolder("agent")?.join("agent.json");
-    let config = json!({
-        "cluster_id": "bench", "name": "host1", "data_dir": "data", "listen": "127.0.0.1:0", "advertise": "127.0.0.1:0",
-        "migration_ip": "127.0.0.1", "controllers": ["127.0.0.1:7001"], "images_dir": "images", "vmm": "vmm",
-        "tls": {"ca": "ca.pem", "cert": "host1.pem", "key": "host1.key"}, "networks": {"bridges": {NETWORK: {}}},
-    });
-    std::fs::write(&file, config.to_string())?;
-    Ok(Config::read(&file)?)
-}
-
 /// One run. With `is_filtered`, both NICs have the policy.
 pub fn mbit_per_s(bench: &Bench<'_>, row: &Row, is_filtered: bool) -> Result<f64> {
-    let config = config(bench)?;
+    let config = config(bench, &json!({"bridges": {NETWORK: {}}}))?;
     Namespace::new()?.run(|| {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
         let networks = runtime.block_on(Networks::new(&config));
