@@ -58,6 +58,7 @@ fn main() -> ExitCode {
         cli.global.output = Format::Json;
     }
     let json = cli.global.output == Format::Json;
+    side_effects::set_json(json);
     let runtime = match tokio::runtime::Builder::new_current_thread().enable_all().build() {
         Ok(runtime) => runtime,
         Err(error) => return end(&CliError::io("cannot start", &error), json),

@@ -1,7 +1,9 @@
 //! Shows the side effects of a command: each once on standard error, and all of them in the JSON result.
 //!
-//! The client reports the effects of every change here, so a command needs no code for them.
+//! The client reports the effects of every change here, so a command needs no code for them. Standard error
+//! serves scripts too, because a result may be an array, precede the change, or be missing after a failure.
 
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use drover_proto::side_effects::merge;
@@ -13,6 +15,13 @@ use crate::text::readable;
 
 /// The effects that this process has printed. It runs one command.
 static REPORTED: Mutex<Vec<v1::SideEffect>> = Mutex::new(Vec::new());
+
+static PRINTS_JSON: AtomicBool = AtomicBool::new(false);
+
+/// Chooses whether each effect is printed as a JSON object on one line, like an error.
+pub fn set_json(json: bool) {
+    PRINTS_JSON.store(json, Ordering::Relaxed);
+}
 
 fn reported() -> MutexGuard<'static, Vec<v1::SideEffect>> {
     REPORTED.lock().unwrap_or_else(PoisonError::into_inner)
@@ -40,7 +49,12 @@ pub fn report_expected(effects: &[SideEffectView]) {
 }
 
 fn print(label: &str, effect: &SideEffectView) {
-    eprintln!("{label}: {}", readable(&effect.line()));
+    if PRINTS_JSON.load(Ordering::Relaxed) {
+        let key = label.replace(' ', "_");
+        eprintln!("{}", serde_json::json!({ key: effect }));
+    } else {
+        eprintln!("{label}: {}", readable(&effect.line()));
+    }
 }
 
 /// A command's result with the key `side_effects`.

@@ -40,7 +40,7 @@ fn side_effects_of_a_change_are_printed_in_every_output_form() {
         fake.state().vms.insert("web".to_owned(), (web, vec![]));
         fake.run(&format!("vm delete web {options}"))
     };
-    for options in ["", "--quiet", "-o json"] {
+    for options in ["", "--quiet"] {
         let ended = delete(options, effects());
         assert_eq!(
             (ended.code, ended.stderr.matches(LINE).count()),
@@ -48,7 +48,13 @@ fn side_effects_of_a_change_are_printed_in_every_output_form() {
             "{ended:?}"
         );
     }
-    assert_eq!(delete("-o json", effects()).json()["side_effects"], in_json());
+    let ended = delete("-o json", effects());
+    assert_eq!(ended.json()["side_effects"], in_json());
+    let lines = ended
+        .stderr
+        .lines()
+        .filter_map(|line| serde_json::from_str::<Value>(line).ok());
+    assert_eq!(Vec::from_iter(lines), [json!({"side_effect": in_json()[0]})]);
     assert_eq!(delete("-o json", Vec::new()).json().get("side_effects"), None);
 }
 
