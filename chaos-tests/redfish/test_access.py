@@ -97,6 +97,15 @@ def test_a_new_role_keeps_the_label_and_a_new_password_ends_the_old_one(service:
     assert replace(bob, password="another long one").members("Systems") == ["web"]
 
 
+def test_disabling_an_account_names_the_sessions_that_stop_working(service: Service) -> None:
+    service.cluster.ctl("user", "create", "cy", "--role", "viewer", "--password-file", "-", stdin=PASSWORD)
+    service.call("POST", "SessionService/Sessions", {"UserName": "cy", "Password": PASSWORD})
+    changed = service.call("PATCH", f"{ACCOUNTS}/cy", {"Enabled": False}).json()
+    (message,) = changed["@Message.ExtendedInfo"]
+    assert "while their user is disabled. (token/" in message["Message"]
+    assert "@Message.ExtendedInfo" not in service.get(f"{ACCOUNTS}/cy")
+
+
 def test_a_session_of_a_token_has_its_roles_and_ends_with_it(service: Service) -> None:
     token = service.limited_to("viewer:team=web").password
     login = service.call("POST", "SessionService/Sessions", {"UserName": "ada", "Password": token})

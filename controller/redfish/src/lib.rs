@@ -33,6 +33,7 @@ use self::protocol::auth::Logins;
 use self::protocol::call::Call;
 use self::protocol::fault::Fault;
 use self::protocol::route::{self, Route, VmPart};
+pub use self::protocol::side_effects::add_side_effects;
 
 /// Timeout until a response starts. Does not apply to downloads.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(60);

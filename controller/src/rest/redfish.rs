@@ -10,7 +10,7 @@ use axum::http::Extensions;
 use axum::routing::any;
 use drover_proto::ApiError;
 use drover_proto::v1::{CreatedToken, Event, LogInRequest, Role};
-use drover_redfish::{Backend, Caller, Cd, Operations, Redfish};
+use drover_redfish::{Backend, Caller, Cd, Operations, Redfish, add_side_effects};
 use futures_util::StreamExt;
 use futures_util::stream::BoxStream;
 use tonic::Status;
@@ -18,6 +18,7 @@ use tonic::Status;
 use super::auth::{SignedIn, address_of};
 use super::request::Call;
 use super::{Rest, access, events};
+use crate::api::with_side_effects;
 
 /// Whether the path belongs to the Redfish service.
 pub(super) fn is_redfish(path: &str) -> bool {
@@ -26,8 +27,11 @@ pub(super) fn is_redfish(path: &str) -> bool {
 
 pub(super) fn routes(rest: &Rest) -> Router<Rest> {
     let service = Arc::new(Redfish::new(Box::new(rest.clone())));
-    let serve =
-        any(move |request: Request| async move { service.serve(address_of(&request), request).await });
+    let serve = any(move |request: Request| async move {
+        let from = address_of(&request);
+        let (response, effects) = with_side_effects(service.serve(from, request)).await;
+        add_side_effects(response, &effects).await
+    });
     ["/redfish", "/redfish/", "/redfish/{*path}"]
         .into_iter()
         .fold(Router::new(), |routes, path| routes.route(path, serve.clone()))

@@ -7,3 +7,4 @@ pub(crate) mod input;
 pub(crate) mod resource;
 pub(crate) mod route;
 pub(crate) mod schema;
+pub(crate) mod side_effects;

@@ -65,11 +65,11 @@ impl<'a> HostTask<'a> {
     async fn task(self, call: &Call<'_>, host: &Host) -> Result<Task, Fault> {
         let mut moves = migrations::list(call).await?;
         moves.retain(|migration| self.may_include(migration));
-        let (progress, warnings) = match host
+        let record = host
             .drain
             .as_ref()
-            .filter(|_| HostTask::current(host) == Some(self))
-        {
+            .filter(|_| HostTask::current(host) == Some(self));
+        let (progress, warnings) = match record {
             Some(drain) => self.by_record(drain, host, &moves),
             None => {
                 let ended = self.by_events(&self.events(call).await?);
@@ -91,6 +91,7 @@ impl<'a> HostTask<'a> {
             progress,
             subtasks: Some(moves.into_iter().rev().map(|migration| migration.id).collect()),
             warnings,
+            side_effects: record.map(|drain| drain.side_effects.clone()).unwrap_or_default(),
             details: json!({ property: self.host }),
         })
     }

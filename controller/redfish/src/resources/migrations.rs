@@ -118,6 +118,7 @@ fn task(migration: Migration) -> Task {
         progress,
         subtasks: None,
         warnings: Vec::new(),
+        side_effects: Vec::new(),
         details,
     }
 }

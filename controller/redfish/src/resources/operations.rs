@@ -78,6 +78,7 @@ fn task(operation: OperationRecord, subtasks: Vec<String>) -> Task {
         progress,
         subtasks: (!subtasks.is_empty()).then_some(subtasks),
         warnings,
+        side_effects: operation.side_effects,
         details: json!({}),
     }
 }

@@ -2,14 +2,14 @@
 
 use axum::http::StatusCode;
 use axum::response::{IntoResponse, Response};
-use drover_proto::v1::Reason;
+use drover_proto::v1::{Reason, SideEffect};
 use serde_json::{Value, json};
 
 use crate::protocol::call::Answer;
 use crate::protocol::fault::{Fault, message};
 use crate::protocol::resource::{Resource, date_time, link};
 use crate::protocol::route::{TASK_MONITORS, TASKS};
-use crate::protocol::schema;
+use crate::protocol::{schema, side_effects};
 
 pub(super) struct Task {
     pub(super) id: String,
@@ -20,6 +20,7 @@ pub(super) struct Task {
     pub(super) subtasks: Option<Vec<String>>,
     /// Non-fatal problems of the task.
     pub(super) warnings: Vec<String>,
+    pub(super) side_effects: Vec<SideEffect>,
     /// The properties of `DroverTask`.
     pub(super) details: Value,
 }
@@ -82,6 +83,9 @@ impl Task {
         properties["Oem"]["Drover"]["@odata.type"] = "#DroverTask.v1_0_0.Task".into();
         if let Progress::Ended { at_ms, .. } = self.progress {
             properties["EndTime"] = date_time(at_ms);
+        }
+        if !self.side_effects.is_empty() {
+            properties[side_effects::EXTENDED_INFO] = side_effects::messages(&self.side_effects);
         }
         if self.subtasks.is_some() {
             properties["SubTasks"] = link(format!("{}/SubTasks", task_uri(&self.id)));
