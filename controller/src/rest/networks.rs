@@ -52,7 +52,7 @@ async fn get_network(call: Call, At(name): At<String>) -> Result<impl IntoRespon
     Ok(tagged(&network.revision(), view(network)))
 }
 
-/// Returns all networks and a function that converts a network to its view.
+/// Returns the visible networks and a function that converts a network to its view.
 async fn networks(
     call: &Call,
     allow_stale: bool,
@@ -61,9 +61,15 @@ async fn networks(
     let networks = message(call.api.list_networks(call.with(request)))
         .await?
         .networks;
-    let hosts = message(call.api.list_hosts(call.with(ListHostsRequest { allow_stale })))
-        .await?
-        .hosts;
+    let hosts = match call
+        .api
+        .list_hosts(call.with(ListHostsRequest { allow_stale }))
+        .await
+    {
+        // A user whose roles are limited to some VMs sees no hosts.
+        Err(status) if ApiError::from(&status).code == Code::Denied => Vec::new(),
+        answer => answer?.into_inner().hosts,
+    };
     let view = NetworkView::with_problems(&networks, hosts);
     Ok((networks, view))
 }

@@ -269,7 +269,11 @@ async fn networks(session: &Session) -> Result<Vec<NetworkView>> {
         .ask::<rpc::ListNetworks>(Default::default())
         .await?
         .networks;
-    let hosts = client.hosts(RetryPolicy::default()).await?;
+    let hosts = match client.hosts(RetryPolicy::default()).await {
+        // A user whose roles are limited to some VMs sees no hosts.
+        Err(failure) if failure.code == Code::Denied.as_str() => Vec::new(),
+        hosts => hosts?,
+    };
     let view = NetworkView::with_problems(&networks, hosts);
     Ok(networks.into_iter().map(view).collect())
 }

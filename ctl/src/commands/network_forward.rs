@@ -122,7 +122,7 @@ async fn list(session: &Session, name: Option<String>) -> Result<()> {
     let mut ports = published_ports(session).await?;
     if let Some(name) = name {
         ports.retain(|port| port.network == name);
-        // A team may not be allowed to list networks, and then gets an empty list.
+        // An older controller lists no networks for a team, which then gets an empty list.
         if ports.is_empty()
             && let Ok(known) = session.client.ask::<rpc::ListNetworks>(Default::default()).await
             && known.networks.iter().all(|network| network.name != name)

@@ -12,7 +12,6 @@ use drover_proto::v1::{
     DeleteVolume, DetachDisk, DetachNic, RequestPostCopy, RestoreVm, SetVmMemory, ShutdownVm, StartVm,
     StopVm,
 };
-use drover_state::State;
 use tonic::{Request, Streaming};
 
 use super::levels;
@@ -109,9 +108,7 @@ handlers! {
     AdoptVolume => slow(pool_scan::HOSTS_TIMEOUT).call(pool_scan::adopt);
     ListSnapshots => read_by(snapshots::list);
     GetSnapshot => read(snapshots::get);
-    ListNetworks => read(|api, _| {
-        Ok(v1::ListNetworksResponse { networks: api.consensus.read(State::networks_with_users) })
-    });
+    ListNetworks => read_by(networks::list);
     SetNetwork => call(networks::set);
     ListPortForwards => read_by(networks::list_forwards);
     AddPortForward => call(networks::add_forward);

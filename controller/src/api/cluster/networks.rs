@@ -1,17 +1,42 @@
-//! Handlers for networks: the list of port forwards, validation of options that `apply` cannot check, and findings for `ctl host check`.
+//! Handlers for networks: the lists of networks and port forwards, validation of options that `apply` cannot check, and
+//! findings for `ctl host check`.
 
 use drover_proto::ApiError;
 use drover_proto::v1::command::Kind;
 use drover_proto::v1::{
-    AddPortForwardRequest, HostCheck, HostSpec, ListPortForwardsRequest, ListPortForwardsResponse, Network,
-    PortForward, SetNetworkRequest, VmNic,
+    AddPortForwardRequest, HostCheck, HostSpec, ListNetworksRequest, ListNetworksResponse,
+    ListPortForwardsRequest, ListPortForwardsResponse, Network, PortForward, Role, SetNetworkRequest, VmNic,
 };
+use drover_state::access::list_publications;
 use drover_state::{State, occupies, port_in_use};
 
 use crate::api::Shared;
 use crate::api::auth::access::Reader;
 use crate::api::auth::visible::Visible;
 use crate::api::calls::on_leader::Call;
+
+/// A team gets the networks in which it may create NICs, without the VMs and port forwards of others.
+pub(crate) fn list(
+    api: &Shared,
+    _: &ListNetworksRequest,
+    reader: &Reader,
+) -> Result<ListNetworksResponse, ApiError> {
+    // Compute on a copy, to avoid holding the state lock.
+    let state = api.consensus.read(State::clone);
+    let mut networks = state.networks_with_users();
+    if !reader.permissions.may(Role::Viewer, None) {
+        let usable = list_publications(&state, &reader.permissions).networks;
+        let visible = Visible::new(&state, &reader.permissions);
+        networks.retain(|network| usable.contains(&network.name));
+        for network in &mut networks {
+            network.vms.retain(|vm| visible.has_vm_named(vm));
+            network
+                .forwards
+                .retain(|forward| visible.has_vm_named(&forward.vm));
+        }
+    }
+    Ok(ListNetworksResponse { networks })
+}
 
 pub(crate) fn list_forwards(
     api: &Shared,

@@ -129,7 +129,7 @@ async fn a_team_sees_only_its_policies_and_their_reports() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_team_sees_only_the_forwards_to_its_vms() {
+async fn a_team_sees_only_its_networks_and_the_forwards_to_its_vms() {
     let t = Teams::start().await;
     let network = message!(Network {
         name: "nat0",
@@ -168,6 +168,20 @@ async fn a_team_sees_only_the_forwards_to_its_vms() {
         .await
         .unwrap();
     assert_eq!(vm.forwards, all[..1]);
+
+    let network = message!(Network { name: "spare" });
+    t.admin::<rpc::CreateNetwork>(message!(CreateNetworkRequest { network }))
+        .await;
+    t.admin::<rpc::Publish>(message!(PublishRequest {
+        subject: "network/spare",
+        all_teams: true
+    }))
+    .await;
+    let own = t.ada::<rpc::ListNetworks>(Default::default()).await.unwrap();
+    let names: Vec<&str> = own.networks.iter().map(|network| network.name.as_str()).collect();
+    assert_eq!(names, ["lan", "nat0", "spare", "web-net"]);
+    assert_eq!(own.networks[1].vms, ["web-2"]);
+    assert_eq!(own.networks[1].forwards.len(), 1);
 }
 
 #[tokio::test(flavor = "multi_thread")]

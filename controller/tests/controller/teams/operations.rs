@@ -56,7 +56,7 @@ impl Tour {
             UpdateSettings ShutdownCluster StartCluster
             ListHosts GetHost CheckHost FenceHost ConfirmHostOff ReleaseHost CordonHost UncordonHost DrainHost AbortDrain
             RestoreHost PlanDrain SetHostLabels SetHostBmc SetHostBandwidth RemoveHost ListHostLoads GetHostLoad
-            AddPool RemovePool ScanPool AdoptVolume CreateVolume CreateNetwork ListNetworks ImportImage NoteImport DeleteImage
+            AddPool RemovePool ScanPool AdoptVolume CreateVolume CreateNetwork ImportImage NoteImport DeleteImage
             AddPortForward RemovePortForward SetHostBridges
             GetCeph JoinCeph RemoveCephDisk CheckCephFencing
             SetQuota DeleteQuota
@@ -315,6 +315,7 @@ impl Tour {
                 ListVolumes ListVolumesRequest { allow_stale: stale } => "tools";
                 ListVolumes ListVolumesRequest { allow_stale: stale, search: OTHER.to_owned() } => "volumes: []";
                 ListVolumes ListVolumesRequest { allow_stale: stale, name: "rival-data".to_owned() } => "volumes: []";
+                ListNetworks ListNetworksRequest { allow_stale: stale } => "web-net";
                 ListImages ListImagesRequest { allow_stale: stale } => "setup.iso";
                 ListFirewallPolicies ListFirewallPoliciesRequest { allow_stale: stale } => "policies: []";
                 ListProblems ListProblemsRequest { allow_stale: stale } => "incomplete: \"\"";

@@ -206,7 +206,7 @@ export const quotas: Source<Quota[]> = list("/quotas", {}, ["cluster/", "volume/
 /** Polled, because teams get no events about what is published to them. */
 export const publications: Source<Publication[]> = list("/publications", {}, ["cluster/", "vm/"], 10_000);
 
-/** The names of the networks and pools that the user may use. Teams cannot read `networks` and `pools`. */
+/** The names of the networks and pools that the user may use. Teams cannot read `pools`. */
 export const choices: Source<Choices> = one("/choices", {}, ["cluster/", "vm/"], 10_000);
 
 export const tokens: Source<Token[]> = list("/tokens", {}, ["token/", "user/"], 15_000);

@@ -37,7 +37,7 @@ const PLACES: readonly (readonly [address: string, name: string, icon: IconName]
   ["/access", "Access", "people"],
 ];
 /** Pages hidden from users who have only label-scoped roles. */
-const OF_CLUSTER = ["/", "/hosts", "/networks", "/cluster", "/maintenance", "/notifications"];
+const OF_CLUSTER = ["/", "/hosts", "/cluster", "/maintenance", "/notifications"];
 
 /** Delay before a lost connection is reported, which hides brief outages such as a controller restart. */
 const WORTH_SAYING_MS = 3000;

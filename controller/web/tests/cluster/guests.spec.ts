@@ -148,6 +148,7 @@ test("a label-scoped operator creates a VM and sees no others", async ({ page, c
     "Migrations",
     "Storage",
     "Backups",
+    "Networks",
     "Firewall",
     /^Operations/,
     "Activity",

@@ -243,7 +243,7 @@ test("a label-scoped operator is offered only permitted options", async ({ page 
   await expect(page.getByRole("button", { name: "New volume" })).toBeEnabled();
   await expect(page.getByRole("button", { name: "Resize archive" })).toBeEnabled();
   await expect(page.getByRole("button", { name: "Move archive" })).toBeDisabled();
-  await expect(page.getByRole("link", { name: /Pools|Networks/ })).toHaveCount(0);
+  await expect(page.getByRole("link", { name: /Pools/ })).toHaveCount(0);
 });
 
 test("a team without images is told who can publish one, and gets a pool if it needs one", async ({

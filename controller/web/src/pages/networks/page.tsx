@@ -2,7 +2,7 @@
 
 import { change } from "../../api/client";
 import { useLive } from "../../api/live";
-import { forbidden } from "../../api/session";
+import { forbidden, seesCluster } from "../../api/session";
 import { network as networkSource } from "../../api/sources";
 import type { Network } from "../../api/types";
 import { count, counted } from "../../lib/format";
@@ -89,7 +89,7 @@ function Details({ network, etag }: { network: Network; etag: string | null }) {
               ["Kind", kindOf(network)],
               ["MTU", network.mtu],
               ["Guests may", allowed.join(", ")],
-              ["Hosts", <Links kind="hosts" names={network.hosts} />],
+              ["Hosts", seesCluster() ? <Links kind="hosts" names={network.hosts} /> : network.hosts.length],
               ["VMs", <Links kind="vms" names={network.vms} />],
             ]}
           />

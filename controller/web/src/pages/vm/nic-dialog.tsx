@@ -2,7 +2,7 @@ import { useState } from "preact/hooks";
 
 import { change } from "../../api/client";
 import { touch, useLive } from "../../api/live";
-import { forbidden, seesCluster } from "../../api/session";
+import { forbidden } from "../../api/session";
 import { networks } from "../../api/sources";
 import type { Nic } from "../../api/types";
 import { listed } from "../../lib/labels";
@@ -21,7 +21,7 @@ export function NicDialog({ vm, nic, onClose }: { vm: string; nic: Nic; onClose:
     vlans: nic.vlans.join(", "),
   });
   const { values, field, update } = useForm(before);
-  const known = useLive(seesCluster() ? networks : null).value ?? [];
+  const known = useLive(networks).value ?? [];
   const submit = async () => {
     const isChanged = (key: keyof typeof before) => values[key] !== before[key];
     const body = {
