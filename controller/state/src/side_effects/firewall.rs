@@ -3,6 +3,7 @@
 //! A verdict depends on the rules of both ends (`rules`), and on the peers that each end counts as (`peers`). A name of a
 //! policy is tied to one of its VMs, because a team may see only the policies of its own VMs.
 
+mod addresses;
 mod peers;
 mod rules;
 
@@ -288,18 +289,17 @@ fn may_admit_impostors(change: Change<'_>, vms: &[Versions<'_>]) -> bool {
         return has_other_networks;
     }
     let teams = teams_of(after);
-    let is_novel =
-        |&(old, new): &Versions<'_>| new.is_some_and(|new| is_first_of_kind(change, &teams, old, new));
+    let is_novel = |&(old, new): &Versions<'_>| {
+        new.is_some_and(|new| {
+            is_first_of_kind(change, &teams, new) || addresses::may_admit_impostor(change, &teams, old, new)
+        })
+    };
     !teams.is_empty()
         && (has_other_networks || !has_same_accounts && teams != teams_of(before) || vms.iter().any(is_novel))
 }
 
-/// Whether the VM has other addresses, or is the first of its team, policy or peer group in one of its networks.
-fn is_first_of_kind(change: Change<'_>, teams: &Teams<'_>, old: Option<&Vm>, new: &Vm) -> bool {
-    let has_new_addresses = match old {
-        Some(old) => !has_same_addresses(old, new),
-        None => plugged_nics(new).any(|nic| !nic.addresses.is_empty()),
-    };
+/// Whether the VM is the first of its team, policy or peer group in one of its networks.
+fn is_first_of_kind(change: Change<'_>, teams: &Teams<'_>, new: &Vm) -> bool {
     let (policies, labels) = (&change.after.firewall_policies, &spec_of(new).labels);
     let mut selectors = policies.peer_selectors_of(labels);
     selectors.extend(
@@ -313,11 +313,10 @@ fn is_first_of_kind(change: Change<'_>, teams: &Teams<'_>, old: Option<&Vm>, new
         kinds.push(team.clone());
         kinds.extend(selectors.iter().map(|selector| format!("{team},{selector}")));
     }
-    has_new_addresses
-        || plugged_nics(new).any(|nic| {
-            let network = Some(nic.network.as_str());
-            (kinds.iter()).any(|kind| connected_vm(change.before, kind, network).is_none())
-        })
+    plugged_nics(new).any(|nic| {
+        let network = Some(nic.network.as_str());
+        (kinds.iter()).any(|kind| connected_vm(change.before, kind, network).is_none())
+    })
 }
 
 /// A VM that has the labels of `selector` and a NIC, in `network` if one is given.

@@ -9,7 +9,7 @@ use drover_proto::v1::command::Kind;
 use drover_proto::v1::{self, CopyOptions, FirewallPolicy, HostSpec, Role, SideEffect, SideEffectKind};
 use drover_state::access::Permissions;
 use drover_state::levels::FEATURE_LEVEL;
-use drover_state::{FirewallReader, labels_of, placement};
+use drover_state::{FirewallReader, labels_of, placement, rows_visited};
 
 use crate::backup_support::{add_store, backed_up, operation, restore_backup};
 use crate::backups::set_policy;
@@ -167,6 +167,51 @@ fn a_peer_that_another_team_can_pose_as_is_reported_only_to_the_cluster() {
     );
     c.ok(label("db", "team=red"));
     assert!(read(&c, "db", &Permissions::of_certificate()).warnings.is_empty());
+}
+
+#[test]
+fn a_teams_first_address_in_a_peers_block_is_reported() {
+    let mut c = cluster();
+    c.ok(create_red());
+    c.ok(label("other", "team=red"));
+    c.ok(create_policy(tier_policy("cache", &["tcp/6379 10.9.0.128/28"])));
+    c.ok(set_tier("db", "cache"));
+    let warns = |c: &mut Cluster, kind: Kind| {
+        let effects = c.ok(kind).side_effects;
+        effects.iter().any(|effect| effect.kind() == PeerImpersonable)
+    };
+    let readdress = |ip: &str| set_nic("other", |asked| asked.ip = Some(ip.into()));
+    let mut create = create_with_nics("late", &["nat,ip=10.9.0.131"]);
+    if let Kind::CreateVm(asked) = &mut create {
+        asked.spec.as_mut().unwrap().labels = labels(&["team=red"]);
+    }
+    assert!(!warns(&mut c, readdress("10.9.0.61")));
+    assert!(warns(&mut c.clone(), create.clone()));
+    assert!(warns(&mut c, readdress("10.9.0.130")));
+    assert!(!warns(&mut c, create));
+}
+
+#[test]
+fn an_ordinary_change_of_address_does_not_visit_the_vms_of_teams() {
+    const VMS: u64 = 100;
+    let mut c = cluster();
+    c.ok(label("other", "team=red"));
+    for number in 0..VMS {
+        let spec = Some(v1::VmSpec {
+            labels: labels(&["team=red"]),
+            ..vm_spec(&format!("red{number}"))
+        });
+        c.ok(Kind::CreateVm(v1::CreateVm { spec, start: false }));
+    }
+    let cost = |mut c: Cluster| {
+        let before = rows_visited();
+        c.ok(set_nic("other", |asked| asked.ip = Some("10.9.0.61".into())));
+        rows_visited() - before
+    };
+    let without_role = cost(c.clone());
+    c.ok(create_red());
+    let with_role = cost(c);
+    assert!(with_role < without_role + VMS, "{with_role}, {without_role}");
 }
 
 #[test]

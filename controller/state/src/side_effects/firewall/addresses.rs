@@ -1,0 +1,70 @@
+//! Decides from indexes whether a VM's changed addresses can let a team pose as a peer.
+
+use std::collections::BTreeSet;
+use std::net::{IpAddr, Ipv4Addr};
+
+use drover_proto::firewall::Cidr;
+use drover_proto::v1::Vm;
+
+use crate::firewall::groups::plugged_nics;
+use crate::firewall::impostors::Teams;
+use crate::side_effects::Change;
+use crate::state::index::VmBy;
+use crate::state::{State, spec_of};
+
+/// Whether the VM declares other addresses, gains or loses one that a NIC declares, or is its team's first VM in a peer's
+/// CIDR. Any other address is only one more of its kind in the network.
+pub(super) fn may_admit_impostor(change: Change<'_>, teams: &Teams<'_>, old: Option<&Vm>, new: &Vm) -> bool {
+    let Change { before, after, .. } = change;
+    let (had, has) = (assigned(old), assigned(Some(new)));
+    let is_first_in_block = |&(network, address): &(&str, Cidr)| {
+        let subnet = (after.network(network)).and_then(|known| known.subnet.parse::<Cidr>().ok());
+        // A team is in a block with the whole subnet from its first VM in the network on.
+        let mut blocks = (after.firewall_policies.peer_blocks().iter())
+            .filter(|block| block.covers(address) && !subnet.is_some_and(|subnet| block.covers(subnet)));
+        blocks.any(|block| {
+            (spec_of(new).labels.iter())
+                .any(|label| teams.contains_key(label.as_str()) && !has_vm_in(before, label, network, *block))
+        })
+    };
+    declared(old) != declared(Some(new))
+        || (had.symmetric_difference(&has)).any(|&(network, address)| is_declared(after, network, address))
+        || has.difference(&had).any(is_first_in_block)
+}
+
+/// The VM's assigned addresses, each with its network.
+fn assigned(vm: Option<&Vm>) -> BTreeSet<(&str, Cidr)> {
+    let nics = vm.into_iter().flat_map(plugged_nics);
+    nics.filter_map(|nic| Some((nic.network.as_str(), nic.ip.parse::<Cidr>().ok()?)))
+        .collect()
+}
+
+/// The VM's declarations, each with its network.
+fn declared(vm: Option<&Vm>) -> Vec<(&str, &[String])> {
+    let nics = vm.into_iter().flat_map(plugged_nics);
+    nics.filter(|nic| !nic.addresses.is_empty())
+        .map(|nic| (nic.network.as_str(), nic.addresses.as_slice()))
+        .collect()
+}
+
+fn is_declared(state: &State, network: &str, address: Cidr) -> bool {
+    let nics = state.vms.find(VmBy::Declares, network).flat_map(plugged_nics);
+    nics.filter(|nic| nic.network == network)
+        .flat_map(|nic| &nic.addresses)
+        .any(|text| text.parse::<Cidr>().is_ok_and(|block| block.covers(address)))
+}
+
+/// Whether a VM with the label has an assigned address in the block.
+fn has_vm_in(state: &State, label: &str, network: &str, block: Cidr) -> bool {
+    let IpAddr::V4(first) = block.address() else {
+        return false;
+    };
+    let is_within =
+        |bits: u64| u32::try_from(bits).is_ok_and(|bits| block.contains(Ipv4Addr::from_bits(bits).into()));
+    let index = state.vms.tagged(VmBy::Address, network);
+    let entries = index.starting_at((u64::from(first.to_bits()), String::new()));
+    entries
+        .take_while(|(key, _)| is_within(key.0))
+        .filter_map(|(key, _)| state.vm(&key.1))
+        .any(|vm| spec_of(vm).labels.iter().any(|own| own == label))
+}
