@@ -345,6 +345,15 @@ async fn many_cancelled_calls_do_not_close_a_connection() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn an_operator_cannot_measure_tcp() {
+    let (cluster, leader) = start(1).await;
+    let (_, text) = token_of(&mut user(&cluster, leader), "ada", &[(Role::Operator, "")]).await;
+    let mut ada = program(&cluster, leader, &text).await;
+    let refused = fault(ada.measure_tcp(v1::MeasureTcpRequest::default()).await);
+    assert_eq!(refused.code, Code::Denied, "{refused}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn token_cannot_create_or_revoke_a_more_privileged_token() {
     let (cluster, leader) = start(1).await;
     let mut admin = user(&cluster, leader);

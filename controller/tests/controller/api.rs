@@ -480,6 +480,22 @@ impl Agent for Console {
         Err(Status::unimplemented("an agent of a released version"))
     }
 
+    type ReceiveTcpStream = tokio_stream::Empty<Result<v1::ReceiveTcpResponse, Status>>;
+
+    async fn receive_tcp(
+        &self,
+        _: Request<v1::ReceiveTcpRequest>,
+    ) -> Result<Response<Self::ReceiveTcpStream>, Status> {
+        Err(Status::unimplemented("an agent of a released version"))
+    }
+
+    async fn send_tcp(
+        &self,
+        _: Request<v1::SendTcpRequest>,
+    ) -> Result<Response<v1::SendTcpResponse>, Status> {
+        Err(Status::unimplemented("an agent of a released version"))
+    }
+
     async fn call_ceph(
         &self,
         request: Request<v1::CallCephRequest>,
@@ -652,6 +668,23 @@ pub async fn serve_console(cluster: &Cluster, host: &str) -> String {
         .serve_with_incoming(TcpIncoming::from(listener));
     tokio::spawn(serving);
     addr
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_tcp_measurement_names_the_agent_that_is_too_old() {
+    let cluster = Cluster::start(1, &patient()).await;
+    let leader = cluster.leader().await;
+    for host in ["host1", "host2"] {
+        let addr = serve_console(&cluster, host).await;
+        register(&mut agent(&cluster, leader, host), host, &addr).await;
+    }
+    let request = v1::MeasureTcpRequest {
+        from: "host1".into(),
+        to: "host2".into(),
+    };
+    let refused = fault(user(&cluster, leader).measure_tcp(request).await);
+    assert_eq!(refused.code, Code::ProtocolVersion, "{refused}");
+    assert!(refused.message.contains("host2 is too old"), "{refused}");
 }
 
 #[tokio::test(flavor = "multi_thread")]

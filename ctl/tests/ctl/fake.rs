@@ -1528,6 +1528,10 @@ impl Controller for Service {
         answer(state, disk)
     }
 
+    async fn measure_tcp(&self, _: Request<v1::MeasureTcpRequest>) -> Answer<v1::TcpMeasurement> {
+        Err(Status::unimplemented("real clusters test it"))
+    }
+
     async fn check_ceph_fencing(&self, _: Request<v1::CheckCephFencingRequest>) -> Answer<v1::HostChecks> {
         Err(Status::unimplemented("real clusters test it"))
     }

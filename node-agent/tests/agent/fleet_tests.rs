@@ -314,8 +314,10 @@ pub async fn consoles_are_for_controllers_only() {
         let refusals = [
             other.read_screen(screen.clone()).await.unwrap_err(),
             other.write_screen(keys.clone()).await.unwrap_err(),
+            other.receive_tcp(ReceiveTcpRequest::default()).await.unwrap_err(),
+            other.send_tcp(SendTcpRequest::default()).await.unwrap_err(),
         ];
-        assert_eq!(refusals.map(code), [Code::Denied; 2]);
+        assert_eq!(refusals.map(code), [Code::Denied; 4]);
     }
 }
 

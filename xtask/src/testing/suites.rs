@@ -314,7 +314,7 @@ pub const SUITES: &[Suite] = &[
         name: "validate",
         tier: Tier::Rotating,
         minutes: 3,
-        content: Content::Tests(&[cluster!("validate::", Guest)]),
+        content: Content::Tests(&[cluster!("tcp_measurement::"), cluster!("validate::", Guest)]),
     },
     Suite {
         name: "starved",

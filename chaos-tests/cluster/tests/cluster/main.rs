@@ -61,6 +61,7 @@ mod storage_cluster;
 mod storage_kills;
 mod storage_lifecycle;
 mod switchover;
+mod tcp_measurement;
 mod tour;
 mod upgrade;
 mod validate;

@@ -25,7 +25,7 @@ use crate::api::backups::stores::STORE_TIME;
 use crate::api::ceph;
 use crate::api::cluster::{
     admission, authority, backup, bmc, controllers, events, firewall, host_checks, hosts, load, networks,
-    notify_targets, problems, revocations, silences,
+    notify_targets, problems, revocations, silences, tcp_measurement,
 };
 use crate::api::guests::{connect, console, forecast, guest_agent, migrations, screen, snapshots, vms};
 use crate::api::operations;
@@ -77,6 +77,7 @@ handlers! {
     ListHosts => read(hosts::list);
     GetHost => read(hosts::get);
     CheckHost => slow(host_checks::CHECK_TIME).call(host_checks::check);
+    MeasureTcp => slow(host_checks::CHECK_TIME).call(tcp_measurement::measure);
     DrainHost => change_if(Some(admission::drain), Kind::DrainHost);
     PlanDrain => slow(ceph::READ_WAIT).call(hosts::plan_drain);
     RemoveHost => slow(ceph::REMOVAL_WAIT).call(ceph::remove_host);

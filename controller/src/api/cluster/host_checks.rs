@@ -30,7 +30,7 @@ use crate::host_facts::{check_unreachable, name_of};
 use crate::machine_ip::machine_ip;
 
 /// How long an agent may take for its checks or for a probe.
-const AGENT_TIMEOUT: Duration = Duration::from_secs(8);
+pub(super) const AGENT_TIMEOUT: Duration = Duration::from_secs(8);
 /// Maximum duration of a host check.
 pub(crate) const CHECK_TIME: Duration = AGENT_TIMEOUT.saturating_mul(2);
 /// Number of hosts that probe one host. Two can distinguish a faulty prober from a faulty host.
@@ -279,7 +279,7 @@ async fn probe(call: &Call, prober: &Host, host: &HostSpec, addr: SocketAddr) ->
 }
 
 /// Awaits a call to an agent. Returns `None` if the agent does not implement the method.
-async fn ask<T>(
+pub(super) async fn ask<T>(
     location: &VmLocation,
     call: impl Future<Output = Result<Response<T>, Status>>,
 ) -> Result<Option<T>, ApiError> {

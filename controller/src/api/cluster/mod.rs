@@ -12,6 +12,7 @@
 //! | `admission` | checks requests against the cluster's policy |
 //! | `hosts` | hosts, and plans to drain and balance them |
 //! | `host_checks` | checks a host |
+//! | `tcp_measurement` | measures a TCP stream between two hosts |
 //! | `load` | measured load of VMs and hosts |
 //! | `bmc` | sets BMCs |
 //! | `notify_targets`, `silences` | who gets notifications, and which problems are not sent |
@@ -32,3 +33,4 @@ pub(super) mod problem_task;
 pub(super) mod problems;
 pub(super) mod revocations;
 pub(super) mod silences;
+pub(super) mod tcp_measurement;

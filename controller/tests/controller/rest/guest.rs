@@ -197,6 +197,22 @@ impl Agent for Guest {
         Err(Status::unimplemented("an agent of a released version"))
     }
 
+    type ReceiveTcpStream = tokio_stream::Empty<Result<v1::ReceiveTcpResponse, Status>>;
+
+    async fn receive_tcp(
+        &self,
+        _: Request<v1::ReceiveTcpRequest>,
+    ) -> Result<Response<Self::ReceiveTcpStream>, Status> {
+        Err(Status::unimplemented("an agent of a released version"))
+    }
+
+    async fn send_tcp(
+        &self,
+        _: Request<v1::SendTcpRequest>,
+    ) -> Result<Response<v1::SendTcpResponse>, Status> {
+        Err(Status::unimplemented("an agent of a released version"))
+    }
+
     async fn call_ceph(
         &self,
         _: Request<v1::CallCephRequest>,

@@ -21,10 +21,11 @@ use crate::support::http::{Http, Reply};
 use crate::support::{Cluster, name, patient, until};
 
 /// RPCs for users that need no route, each with its reason.
-const WITHOUT_ROUTE: [&str; 5] = [
+const WITHOUT_ROUTE: [&str; 6] = [
     // Steps of `ctl ceph join`, which needs root on the host, and of `ctl cluster validate`.
     rpc::JoinCeph::METHOD.name,
     rpc::CheckCephFencing::METHOD.name,
+    rpc::MeasureTcp::METHOD.name,
     // `PATCH /vms/{vm}` uses these three RPCs only while a controller is too old for `UpdateVm`.
     rpc::ChangeVm::METHOD.name,
     rpc::SetVmAvailability::METHOD.name,

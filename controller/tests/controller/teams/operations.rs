@@ -57,7 +57,7 @@ impl Tour {
             ListHosts GetHost CheckHost FenceHost ConfirmHostOff ReleaseHost CordonHost UncordonHost DrainHost AbortDrain
             RestoreHost PlanDrain SetHostLabels SetHostBmc SetHostBandwidth RemoveHost ListHostLoads GetHostLoad
             AddPool RemovePool ScanPool AdoptVolume CreateVolume CreateNetwork ImportImage NoteImport DeleteImage
-            AddPortForward RemovePortForward SetHostBridges
+            AddPortForward RemovePortForward SetHostBridges MeasureTcp
             GetCeph JoinCeph RemoveCephDisk CheckCephFencing
             SetQuota DeleteQuota
             Publish WithdrawPublication

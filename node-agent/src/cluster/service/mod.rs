@@ -3,6 +3,7 @@
 mod ceph_calls;
 mod image_transfer;
 mod inspection;
+mod tcp_measurement;
 mod tcp_relay;
 mod volume_export;
 
@@ -20,15 +21,16 @@ use drover_proto::v1::{
     GetGuestInfoRequest, GuestInfo, HostChecks, ImportImageRequest, InspectHostRequest, InspectHostResponse,
     ListPoolRequest, LookAtExportRequest, LookAtExportResponse, PoolListing, PoolVolume,
     PrepareAdoptionRequest, ProbeBackupStoreRequest, ProbeBackupStoreResponse, ProbeHostRequest,
-    ReadConsoleRequest, ReadConsoleResponse, ReadScreenRequest, ReadScreenResponse, RemoveImageRequest,
-    RemoveImageResponse, StoreImageResponse, VolumeContent, WriteConsoleRequest, WriteConsoleResponse,
-    WriteScreenRequest, WriteScreenResponse,
+    ReadConsoleRequest, ReadConsoleResponse, ReadScreenRequest, ReadScreenResponse, ReceiveTcpRequest,
+    RemoveImageRequest, RemoveImageResponse, SendTcpRequest, SendTcpResponse, StoreImageResponse,
+    VolumeContent, WriteConsoleRequest, WriteConsoleResponse, WriteScreenRequest, WriteScreenResponse,
 };
 use drover_proto::{ApiError, Code, PORT_TAKEN_IN};
 use tokio::time::timeout;
 use tokio_stream::{Stream, StreamExt};
 use tonic::{Request, Response, Status, Streaming};
 
+use self::tcp_measurement::TcpMeter;
 use crate::context::Context;
 use crate::vmm::handle::{VMM_CALL_TIMEOUT, VmmHandle};
 
@@ -43,12 +45,14 @@ const GUEST_AGENT_WAIT: Duration = Duration::from_secs(2);
 /// The Agent service.
 pub struct Console {
     context: Arc<Context>,
+    tcp_meter: TcpMeter,
 }
 
 impl Console {
     /// Creates the service.
     pub fn new(context: Arc<Context>) -> Self {
-        Self { context }
+        let tcp_meter = TcpMeter::new(&context.config.name, context.config.migration_ip);
+        Self { context, tcp_meter }
     }
 
     /// Returns the request's message if the caller is a controller.
@@ -244,6 +248,22 @@ impl Agent for Console {
             checks: self.context.inspector.probe(&request).await?,
             host: request.host,
         }))
+    }
+
+    type ReceiveTcpStream = tcp_measurement::Reports;
+
+    async fn receive_tcp(
+        &self,
+        request: Request<ReceiveTcpRequest>,
+    ) -> Result<Response<Self::ReceiveTcpStream>, Status> {
+        let request = self.only_controllers(request)?;
+        Ok(Response::new(self.tcp_meter.receive(request).await?))
+    }
+
+    async fn send_tcp(&self, request: Request<SendTcpRequest>) -> Result<Response<SendTcpResponse>, Status> {
+        let request = self.only_controllers(request)?;
+        self.tcp_meter.send(&request).await?;
+        Ok(Response::new(SendTcpResponse {}))
     }
 
     async fn probe_backup_store(

@@ -1,0 +1,95 @@
+//! Measures a plain TCP stream between two hosts, on the path of a migration. The result is not stored.
+//!
+//! The receiver listens only as long as the call to its agent lasts, so every way out of [`measure`] ends the stream.
+
+use std::net::{IpAddr, SocketAddr};
+
+use drover_proto::v1::{
+    Host, MeasureTcpRequest, ReceiveTcpRequest, ReceiveTcpResponse, SendTcpRequest, TcpMeasurement,
+};
+use drover_proto::{ApiError, Code};
+use tokio::time::timeout;
+use tonic::Streaming;
+
+use super::host_checks::{AGENT_TIMEOUT, ask};
+use crate::api::calls::on_leader::Call;
+use crate::api::calls::shown::not_found;
+use crate::api::guests::console::{VmLocation, agent, agent_answer};
+
+/// A stream lasts at most this fraction of a lease. Heartbeats are at most half a lease apart, so no lease expires even if
+/// the stream delays all of them until its end.
+const LEASE_DIVISOR: u64 = 4;
+
+pub(crate) async fn measure(call: Call, request: MeasureTcpRequest) -> Result<TcpMeasurement, ApiError> {
+    call.linearize().await?;
+    let from = reachable_host(&call, "from", &request.from)?;
+    let to = reachable_host(&call, "to", &request.to)?;
+    if request.from == request.to {
+        let message = format!(
+            "from and to are both {}, expected two different hosts",
+            request.to
+        );
+        return Err(ApiError::new(Code::InvalidArgument, message).field("to"));
+    }
+    let (sender, receiver) = (VmLocation::of_host(&from), VmLocation::of_host(&to));
+    let duration_ms = call.api.consensus.read(|state| state.settings().lease_ms) / LEASE_DIVISOR;
+
+    let mut receiving = agent(&call, &receiver)?;
+    let reports = ask(
+        &receiver,
+        receiving.receive_tcp(ReceiveTcpRequest { duration_ms }),
+    )
+    .await?;
+    let mut reports = reports.ok_or_else(|| too_old(&receiver))?;
+    let ready = next_report(&receiver, &mut reports).await?;
+    let addr = migration_addr(&to, ready.port).ok_or_else(|| incomplete(&receiver, "address"))?;
+    let order = SendTcpRequest {
+        addr: addr.to_string(),
+        token: ready.token,
+        duration_ms,
+    };
+    let mut sending = agent(&call, &sender)?;
+    let sent = ask(&sender, sending.send_tcp(order)).await?;
+    sent.ok_or_else(|| too_old(&sender))?;
+    let last = next_report(&receiver, &mut reports).await?;
+    last.measurement
+        .ok_or_else(|| incomplete(&receiver, "measurement"))
+}
+
+fn reachable_host(call: &Call, field: &str, name: &str) -> Result<Host, ApiError> {
+    let host = call.api.consensus.read(|state| state.host(name).cloned());
+    let missing = "no host of this name is registered";
+    let host = host.ok_or_else(|| not_found(Code::HostNotFound, field, name, missing))?;
+    if !host.is_reachable() {
+        return Err(ApiError::new(Code::HostUnreachable, format!("{name} is not reachable")).field(field));
+    }
+    Ok(host)
+}
+
+fn migration_addr(host: &Host, port: u32) -> Option<SocketAddr> {
+    let ip: IpAddr = host.spec.as_ref()?.migration_ip.parse().ok()?;
+    let port = u16::try_from(port).ok().filter(|port| *port != 0)?;
+    Some(SocketAddr::new(ip, port))
+}
+
+/// The receiver's next report; an empty one if it has ended the call.
+async fn next_report(
+    receiver: &VmLocation,
+    reports: &mut Streaming<ReceiveTcpResponse>,
+) -> Result<ReceiveTcpResponse, ApiError> {
+    let answer = timeout(AGENT_TIMEOUT, reports.message()).await;
+    Ok(agent_answer(receiver, answer)?.unwrap_or_default())
+}
+
+fn too_old(location: &VmLocation) -> ApiError {
+    let message = format!(
+        "the agent on {} is too old to measure TCP; upgrade it",
+        location.host
+    );
+    ApiError::new(Code::ProtocolVersion, message)
+}
+
+fn incomplete(receiver: &VmLocation, what: &str) -> ApiError {
+    let message = format!("the agent on {} has reported no {what}", receiver.host);
+    ApiError::new(Code::Internal, message)
+}
