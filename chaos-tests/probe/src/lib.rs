@@ -28,5 +28,8 @@ pub mod timed;
 /// Bytes of a page.
 pub const PAGE_SIZE: u64 = 4096;
 
+/// The largest machine of which the guest can use all memory, in GiB.
+pub const MEMORY_GIB_MAX: u64 = 64;
+
 /// Processors that the guest can bring up.
 pub const CPUS_MAX: u32 = 16;

@@ -13,8 +13,8 @@ core::arch::global_asm!(include_str!("boot.s"), options(att_syntax));
 
 const CPUS: usize = CPUS_MAX as usize;
 const PAGE_DIRECTORIES_BUILT: u64 = 4;
-/// Memory above is left alone: one page directory maps a GiB.
-pub const MAPPED_GIB_MAX: u64 = 64;
+/// Memory above is left alone: one page directory maps a GiB. The hole below 4 GiB takes up to 2 GiB of addresses.
+pub const MAPPED_GIB_MAX: u64 = drover_probe::MEMORY_GIB_MAX + 2;
 
 /// The local APIC's registers.
 pub mod lapic {
