@@ -627,6 +627,7 @@ pub const SUITES: &[Suite] = &[
         content: Content::WithoutKvm(&[
             "drover-chaos-cluster::cluster maintenance::a_maintenance_run_that_is_killed",
             "drover-chaos-cluster::cluster failover::a_vm_of_a_host_that_dies",
+            "drover-chaos-cluster::cluster validate::a_full_probe",
         ]),
     },
     Suite {

@@ -222,6 +222,60 @@ fn a_healthy_cluster_passes_and_its_vm_is_not_touched() {
     assert_sound_at_the_end(&cluster, &mut console);
 }
 
+/// Two hosts without pools, which keeps it short enough for an emulated host.
+#[test]
+fn a_full_probe_is_compared_with_plain_tcp() {
+    let Some(mut cluster) = Cluster::with_hosts_or_skip(&Settings::default(), 2) else {
+        return;
+    };
+    cluster.configure_agent(0, "pools", json!({}));
+    await_some("host1 to register without pools", || {
+        let hosts = cluster.client.hosts().map_err(|fault| fault.to_string())?;
+        let offers_none = |host: &Host| host.spec.as_ref().is_some_and(|spec| spec.pools.is_empty());
+        hosts
+            .iter()
+            .all(offers_none)
+            .then_some(())
+            .ok_or_else(|| format!("{hosts:?}"))
+    });
+    let ended = Ended::of(start_with(&cluster, &["--timeout", "10m"]));
+    let expected = [
+        "controllers",
+        "start host1",
+        "migration host1 host2",
+        "migration host2 host1",
+        "memory host1",
+        "cleanup",
+    ];
+    assert_eq!(ended.checks(&["passed", "warning"]), expected);
+    let checks = ended.report["checks"].as_array().expect("a list").iter();
+    for found in checks
+        .filter(|check| check["check"] == "migration")
+        .chain([&ended.report])
+    {
+        for figure in ["throughput_bytes_per_s", "tcp_bytes_per_s"] {
+            assert!(found[figure].as_u64() > Some(0), "{figure} in {found}");
+        }
+    }
+    cluster.await_no_vmm(PROBE);
+    cluster.at_most_one_runner.assert_clean();
+}
+
+#[test]
+fn a_probe_that_fits_no_host_is_refused_with_its_size() {
+    let Some(cluster) = Cluster::without_guests_or_skip(&Settings::default()) else {
+        return;
+    };
+    let mut ctl = cluster.ctl();
+    let refused = ctl.args(["cluster", "validate", "--memory", "64GiB"]).output();
+    let refused = refused.expect("ctl starts");
+    let error = String::from_utf8_lossy(&refused.stderr);
+    assert_eq!(refused.status.code(), Some(4), "{error}");
+    for words in ["65536 MiB needed", "give a smaller --memory"] {
+        assert!(error.contains(words), "{error}");
+    }
+}
+
 #[test]
 fn a_pool_that_a_host_loses_during_the_run_fails_on_that_host() {
     let Some(mut cluster) = patient_cluster() else {

@@ -7,11 +7,11 @@ use drover_probe::PAGE_SIZE;
 use drover_proto::cpu::{VENDORS, can_go_on};
 use drover_proto::v1;
 
-use super::Run;
 use super::hosts::name_of;
 use super::objects::{self, Disk};
 use super::probe::{Probe, drop_if_harmed};
 use super::report::{Check, Finding, Report, Subject, has_failed, skipped};
+use super::{Run, plain_tcp};
 use crate::failure::Result;
 
 pub async fn check(run: &Run, hosts: &[v1::Host], report: &mut Report) -> Result<()> {
@@ -86,10 +86,7 @@ async fn hop<'a>(run: &Run, probe: &mut Option<Probe<'a>>, to: &'a str, report: 
         return Ok(());
     };
     let subject = Subject::host(to).coming_from(running.host);
-    let moved = match running.migrate(to, None).await {
-        Ok(finding) => running.await_report().await.map(|_| finding),
-        failed => failed,
-    };
+    let moved = migrate_and_compare(run, running, to).await;
     let may_be_harmed = has_failed(&moved);
     run.record(report, Check::Migration, subject, moved).await?;
     if may_be_harmed {
@@ -98,9 +95,16 @@ async fn hop<'a>(run: &Run, probe: &mut Option<Probe<'a>>, to: &'a str, report: 
     Ok(())
 }
 
+async fn migrate_and_compare<'a>(run: &Run, probe: &mut Probe<'a>, to: &'a str) -> Result<Finding> {
+    let from = probe.host;
+    let migration = probe.migrate(to, None).await?;
+    probe.await_report().await?;
+    Ok(plain_tcp::compare(run, from, to, migration).await)
+}
+
 /// Most pages were written only at boot, so one sweep finds a page that any of the migrations has damaged.
 async fn check_memory(run: &Run, probe: &Probe<'_>) -> Result<Finding> {
-    let mib = objects::checked_mib(run);
+    let mib = objects::checked_mib(run.memory_mib);
     let pages = (mib << 20) / PAGE_SIZE;
     let what = "the guest to check its memory";
     probe

@@ -18,6 +18,7 @@ mod fencing;
 mod hosts;
 mod migrations;
 mod objects;
+mod plain_tcp;
 mod pools;
 mod probe;
 mod report;
@@ -48,18 +49,22 @@ use crate::wait::{Deadline, Wait};
 /// How often a run checks that the cluster is still in service.
 const SERVICE_POLL_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Memory sizes of the probe VM, in MiB. The guest needs some for itself, and maps only its first gigabytes.
-const MEMORY_MIB: std::ops::RangeInclusive<u64> = 32..=8192;
+/// Memory sizes of the probe VM, in MiB. The guest needs some for itself.
+const MEMORY_MIB: std::ops::RangeInclusive<u64> = 32..=drover_probe::MEMORY_GIB_MAX * 1024;
+
+/// The default time limit of a step grows with the memory, so that a link of 1 Gbit/s suffices for a migration.
+const TIMEOUT_S_PER_GIB: u64 = 15;
+const DEFAULT_TIMEOUT_MIN: Duration = Duration::from_secs(120);
 
 /// `ctl cluster validate …`
 #[derive(Debug, Args)]
 pub struct ValidateArgs {
-    /// Memory of the probe VM, 32 MiB to 8 GiB; fast networks need more for an exact throughput
+    /// Memory of the probe VM, 32 MiB to 64 GiB; fast networks need more for an exact throughput
     #[arg(long, value_parser = parse_memory, default_value = "128MiB", value_name = "SIZE")]
     memory: u64,
-    /// Fail a step, such as a start, a migration or the wait for an earlier validation, after this time
-    #[arg(long, value_parser = parse_duration, default_value = "2m", value_name = "DURATION")]
-    timeout: Duration,
+    /// Fail a step, such as a start, a migration or the wait for an earlier validation, after this time [default: 15s per GiB, at least 2m]
+    #[arg(long, value_parser = parse_duration, value_name = "DURATION")]
+    timeout: Option<Duration>,
     /// Kernel of the probe guest [default: the one installed with ctl]
     #[arg(long, value_name = "FILE")]
     probe: Option<PathBuf>,
@@ -68,6 +73,10 @@ pub struct ValidateArgs {
 fn parse_memory(text: &str) -> std::result::Result<u64, String> {
     let mib = Some(parse_mib(text)?).filter(|mib| MEMORY_MIB.contains(mib));
     mib.ok_or_else(|| format!("expected {} to {} MiB", MEMORY_MIB.start(), MEMORY_MIB.end()))
+}
+
+fn default_timeout(memory_mib: u64) -> Duration {
+    Duration::from_secs(memory_mib.div_ceil(1024) * TIMEOUT_S_PER_GIB).max(DEFAULT_TIMEOUT_MIN)
 }
 
 /// The context of all checks.
@@ -123,6 +132,7 @@ impl Run {
 /// `ctl cluster validate`
 pub async fn run(session: Session, args: &ValidateArgs) -> Result<()> {
     let out = session.out;
+    let timeout = args.timeout.unwrap_or_else(|| default_timeout(args.memory));
     let kernel = open_kernel(args.probe.as_deref()).await?;
     let caller = session.client.ask::<rpc::WhoAmI>(v1::WhoAmIRequest::default());
     check_role(&caller.await?)?;
@@ -130,7 +140,7 @@ pub async fn run(session: Session, args: &ValidateArgs) -> Result<()> {
     check_in_service(&cluster)?;
 
     let mut interrupts = Interrupts::catch("validation")?;
-    let begun = begin::begin(&session.client, out, Deadline::after(args.timeout));
+    let begun = begin::begin(&session.client, out, Deadline::after(timeout));
     let operation = interrupts.during(Box::pin(begun)).await?;
     let run = Run {
         session: Session {
@@ -141,7 +151,7 @@ pub async fn run(session: Session, args: &ValidateArgs) -> Result<()> {
         cluster,
         image: objects::new_image_name()?,
         memory_mib: args.memory,
-        timeout: args.timeout,
+        timeout,
     };
     if let Err(refusal) = cleanup::check_names_are_free(&run).await {
         // Nothing was created, and an operation that is not ended expires.
@@ -206,7 +216,12 @@ async fn validate(
         spec: Some(objects::vm(run, IDLE_VM, Disk::Without)),
         ..v1::CreateVmRequest::default()
     };
-    run.session.client.ask::<rpc::CreateVm>(request).await?;
+    if let Err(failure) = run.session.client.ask::<rpc::CreateVm>(request).await {
+        return Err(match failure.code == Code::NoHostFits.as_str() {
+            true => failure.followed_by("if the hosts lack memory, give a smaller --memory"),
+            false => failure,
+        });
+    }
     let checks = Box::pin(async {
         tokio::select! {
             // A shutdown also explains the checks that have just failed.
@@ -307,6 +322,19 @@ mod tests {
     #[test]
     fn memory_must_suit_the_probe() {
         assert_eq!(parse_memory("1G"), Ok(1024));
-        assert!(parse_memory("31").is_err() && parse_memory("9G").is_err());
+        assert_eq!(parse_memory("64G"), Ok(65_536));
+        assert!(parse_memory("31").is_err() && parse_memory("65537").is_err());
+    }
+
+    #[test]
+    fn the_default_timeout_suffices_for_a_link_of_one_gigabit() {
+        assert_eq!(default_timeout(128), Duration::from_secs(120));
+        for memory_mib in MEMORY_MIB {
+            let bits = (memory_mib << 20) * 8;
+            assert!(
+                default_timeout(memory_mib).as_secs() * 1_000_000_000 > bits,
+                "{memory_mib} MiB"
+            );
+        }
     }
 }

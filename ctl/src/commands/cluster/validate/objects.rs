@@ -26,6 +26,12 @@ const IMAGE_DIGITS: usize = 16;
 
 /// A light load, so that migrations converge on any link. The slow timer lets the guest wait 100 s for its disk.
 const PARAMETERS: &str = "cpus=1 hot=1M rate=200 hz=100";
+/// Memory for the guest's image and drivers, in MiB.
+const RESERVED_MIB: u64 = 8;
+/// The guest records 8 bytes for each page of 4 KiB that it checks.
+const RECORD_DIVISOR: u64 = 512;
+/// Maximum memory of a VM with the volume, in MiB. Each pool must have room for its snapshot.
+const MEMORY_WITH_DISK_MIB_MAX: u64 = 8192;
 
 pub fn new_image_name() -> Result<String> {
     Ok(format!("{IMAGE_PREFIX}{}", &request_id()?[..IMAGE_DIGITS]))
@@ -57,8 +63,8 @@ pub fn volume(pool: &str) -> v1::Volume {
 }
 
 /// The memory that the guest fills with random data and checks, in MiB.
-pub fn checked_mib(run: &Run) -> u64 {
-    run.memory_mib * 3 / 4
+pub fn checked_mib(memory_mib: u64) -> u64 {
+    memory_mib - RESERVED_MIB - memory_mib.div_ceil(RECORD_DIVISOR)
 }
 
 /// Whether a VM has the volume.
@@ -70,12 +76,16 @@ pub enum Disk {
 
 /// A VM of the probe guest. It is not restarted, and other VMs that wait for a host come first.
 pub fn vm(run: &Run, name: &str, disk: Disk) -> v1::VmSpec {
+    let memory_mib = match disk {
+        Disk::Without => run.memory_mib,
+        Disk::With => run.memory_mib.min(MEMORY_WITH_DISK_MIB_MAX),
+    };
     let mut spec = v1::VmSpec {
         name: name.to_owned(),
         vcpus: 1,
-        memory_mib: run.memory_mib,
+        memory_mib,
         kernel: run.image.clone(),
-        cmdline: format!("own={}M {PARAMETERS}", checked_mib(run)),
+        cmdline: format!("own={}M {PARAMETERS}", checked_mib(memory_mib)),
         restart: v1::RestartPolicy::Never.into(),
         priority: v1::VmPriority::Low.into(),
         ..v1::VmSpec::default()
@@ -93,6 +103,16 @@ pub fn vm(run: &Run, name: &str, disk: Disk) -> v1::VmSpec {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn the_guest_fills_nearly_all_memory_and_has_room_for_its_record() {
+        for memory_mib in crate::commands::cluster::validate::MEMORY_MIB {
+            let checked = checked_mib(memory_mib) << 20;
+            let record = checked / drover_probe::PAGE_SIZE * 8;
+            let rest = (memory_mib << 20) - checked - record;
+            assert!((8 << 20..10 << 20).contains(&rest), "{memory_mib} MiB");
+        }
+    }
 
     #[test]
     fn objects_of_users_are_not_temporary() {

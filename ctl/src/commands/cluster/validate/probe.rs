@@ -4,6 +4,7 @@ use std::time::{Duration, Instant};
 
 use drover_probe::journal::BLOCKS_MAX;
 use drover_proto::console::is_passing;
+use drover_proto::text::Text;
 use drover_proto::{Code, rpc, v1};
 use drover_views::requests::MigrationRequest;
 use drover_views::units::micros;
@@ -37,10 +38,17 @@ pub async fn check_room(run: &Run, host: &str) -> Result<()> {
     };
     let fits = run.session.client.ask::<rpc::ExplainPlacement>(request).await?;
     let fit = fits.hosts.into_iter().find(|fit| fit.host == host);
-    match fit.and_then(|fit| fit.obstacle) {
-        Some(obstacle) => Err(skipped(format!("{host}: {}", obstacle.message))),
-        None => Ok(()),
-    }
+    let Some(obstacle) = fit.and_then(|fit| fit.obstacle) else {
+        return Ok(());
+    };
+    let is_memory = |argument: &v1::MessageArgument| argument.obstacle() == v1::Obstacle::Memory;
+    let lacks_memory = Text::from(&obstacle).arguments().iter().any(is_memory);
+    let remedy = if lacks_memory {
+        "give a smaller --memory"
+    } else {
+        ""
+    };
+    Err(skipped(format!("{host}: {}", obstacle.message)).followed_by(remedy))
 }
 
 /// Turns the refusal of a start by admission control into a skip. The host itself has passed [`check_room`].

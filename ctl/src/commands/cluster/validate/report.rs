@@ -118,6 +118,8 @@ impl fmt::Display for Subject {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize)]
 pub struct Figures {
     pub throughput_bytes_per_s: Option<u64>,
+    /// The throughput of a plain TCP stream between the hosts of a migration.
+    pub tcp_bytes_per_s: Option<u64>,
     pub blackout_us: Option<u64>,
     pub sync_us: Option<u64>,
 }
@@ -128,14 +130,15 @@ impl Figures {
         Self {
             throughput_bytes_per_s: Some(bytes.saturating_mul(1_000) / duration_ms.max(1)),
             blackout_us: Some(blackout_us),
-            sync_us: None,
+            ..Self::default()
         }
     }
 
     /// Each measured figure, after its label.
-    fn texts(self, [throughput, blackout, sync]: [&str; 3]) -> Vec<String> {
+    fn texts(self, [throughput, tcp, blackout, sync]: [&str; 4]) -> Vec<String> {
         let texts = [
             (self.throughput_bytes_per_s).map(|rate| format!("{throughput} {}/s", bytes(rate))),
+            (self.tcp_bytes_per_s).map(|rate| format!("{tcp} {}/s", bytes(rate))),
             self.blackout_us.map(|us| format!("{blackout} {}", micros(us))),
             self.sync_us.map(|us| format!("{sync} {}", micros(us))),
         ];
@@ -153,7 +156,7 @@ pub struct Finding {
     pub figures: Figures,
     /// A bandwidth limit applied to the throughput.
     #[serde(skip)]
-    is_limited: bool,
+    pub is_limited: bool,
 }
 
 impl Finding {
@@ -178,15 +181,20 @@ impl Finding {
         Self { figures, ..self }
     }
 
+    /// Appends `note` to the message.
+    pub fn noting(mut self, note: &str) -> Self {
+        if !self.message.is_empty() {
+            self.message.push_str("; ");
+        }
+        self.message.push_str(note);
+        self
+    }
+
     /// Names the lowest of the bandwidth limits that applied, if any did. Each has its owner, and MiB per second or 0 for none.
     pub fn within_limits(mut self, limits: &[(&str, u64)]) -> Self {
         let set = limits.iter().filter(|(_, mib_s)| *mib_s > 0);
         if let Some((owner, mib_s)) = set.min_by_key(|(_, mib_s)| *mib_s) {
-            let separator = if self.message.is_empty() { "" } else { "; " };
-            self.message = format!(
-                "{}{separator}{owner} limits the bandwidth to {mib_s} MiB/s",
-                self.message
-            );
+            self = self.noting(&format!("{owner} limits the bandwidth to {mib_s} MiB/s"));
             self.is_limited = true;
         }
         self
@@ -228,7 +236,9 @@ impl Row {
             subject,
             finding,
         } = self;
-        let figures = finding.figures.texts(["throughput", "blackout", "sync time"]);
+        let figures = finding
+            .figures
+            .texts(["throughput", "plain TCP", "blackout", "sync time"]);
         let mut parts = vec![figures.join(", "), finding.message.replace('\n', "\n    ")];
         parts.retain(|part| !part.is_empty());
         format!(
@@ -328,7 +338,9 @@ impl Report {
             return Ok(());
         }
         let message = "nothing was validated, because no host could take the probe VM";
-        Err(CliError::new(Exit::Refused, "no_host_fits", message))
+        let first_start = self.rows.iter().find(|row| row.check == Check::Start);
+        let reason = first_start.map_or("", |row| row.finding.message.as_str());
+        Err(CliError::new(Exit::Refused, "no_host_fits", message).followed_by(reason))
     }
 
     /// The figures of the migrations without a disk, which are comparable, and the controllers' sync time.
@@ -336,8 +348,11 @@ impl Report {
         let rows = self.rows.iter();
         let rows = rows.filter(|row| matches!(row.check, Check::Migration | Check::Controllers));
         let all: Vec<Figures> = rows.map(|row| row.finding.figures).collect();
+        let copies = all.iter().filter(|one| one.throughput_bytes_per_s.is_some());
+        let slowest = copies.min_by_key(|one| one.throughput_bytes_per_s);
         Figures {
-            throughput_bytes_per_s: all.iter().filter_map(|one| one.throughput_bytes_per_s).min(),
+            throughput_bytes_per_s: slowest.and_then(|one| one.throughput_bytes_per_s),
+            tcp_bytes_per_s: slowest.and_then(|one| one.tcp_bytes_per_s),
             blackout_us: all.iter().filter_map(|one| one.blackout_us).max(),
             sync_us: all.iter().filter_map(|one| one.sync_us).max(),
         }
@@ -353,6 +368,7 @@ impl Report {
         .map(|(outcome, words)| format!("{} {words}", self.with_outcome(outcome).count()));
         let labels = [
             "lowest migration throughput:",
+            "plain TCP on the same path: ",
             "longest migration blackout: ",
             "controller sync time:       ",
         ];
@@ -398,6 +414,7 @@ mod tests {
         assert!(others(Ok(Finding::passed(""))).finish(Ok(())).is_ok());
         let failure = others(Err(skipped("cordoned"))).finish(Ok(())).unwrap_err();
         assert_eq!(failure.exit, Exit::Refused);
+        assert!(failure.message.ends_with("; cordoned"), "{}", failure.message);
     }
 
     #[test]
@@ -417,6 +434,38 @@ mod tests {
             (Check::Snapshot, copied(1_000, 50)),
         ]);
         assert_eq!(report.worst_figures(), Figures::of_copy(1_000, 100, 9));
+    }
+
+    #[test]
+    fn the_summary_compares_the_slowest_migration_with_its_own_path() {
+        let moved = |mib: u64, tcp_mib: u64| {
+            let figures = Figures {
+                tcp_bytes_per_s: Some(tcp_mib << 20),
+                ..Figures::of_copy(mib << 20, 1_000, 7)
+            };
+            (Check::Migration, Ok(Finding::passed("").with(figures)))
+        };
+        let synced = (Check::Controllers, Ok(Finding::passed("")));
+        let report = report_of(vec![synced, moved(300, 400), moved(200, 500), moved(250, 900)]);
+        let (slow, fast) = (bytes(200 << 20), bytes(500 << 20));
+        let line = report.rows[2].line();
+        assert!(
+            line.contains(&format!("throughput {slow}/s, plain TCP {fast}/s, blackout")),
+            "{line}"
+        );
+        let summary = Summary {
+            result: Verdict::Passed,
+            figures: report.worst_figures(),
+            checks: &report.rows,
+        };
+        let text = report.text(&summary);
+        assert!(
+            text.contains(&format!("{slow}/s\nplain TCP on the same path:  {fast}/s\n")),
+            "{text}"
+        );
+        let json = serde_json::to_value(&summary).unwrap();
+        assert_eq!(json["tcp_bytes_per_s"], 500_u64 << 20);
+        assert_eq!(json["checks"][1]["tcp_bytes_per_s"], 400_u64 << 20);
     }
 
     #[test]
