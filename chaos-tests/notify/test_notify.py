@@ -194,7 +194,7 @@ def test_failed_backup_is_reported(cluster: NotifyCluster, mail: MailServer, web
     assert reason in mail.await_text("Warning: VM db could not be backed up")
     entry = webhook.await_call("began", "backup_failed", "vm/db").entry("began", "backup_failed", "vm/db")
     assert reason in entry["detail"]
-    assert entry["runbook"] == "docs/runbooks/alerts.md#droverbackupsfailed"
+    assert entry["runbook"] == "docs/runbooks/storage-alerts.md#droverbackupsfailed"
 
 
 def test_hung_target_delays_no_other_and_is_listed(

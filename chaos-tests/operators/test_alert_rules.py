@@ -36,7 +36,8 @@ class Kind:
 def read_kinds() -> dict[str, Kind]:
     """The rows of kinds.rs. A kind that names no alert has one that is named after it."""
     table = (ROOT / "controller/src/problems/kinds.rs").read_text()
-    rows = re.findall(r'= "(\w+)", (\w+), ([\d_]+), (?:Some\("(\w+)"\)|None),\s+"([\w-]+)"', table)
+    row = r'= "(\w+)", (\w+), ([\d_]+), (?:Some\("(\w+)"\)|None),\s+"([\w-]+)"(?: in "([\w-]+)")?'
+    rows = re.findall(row, table)
     assert len(rows) == len(re.findall(r'^ +[A-Z_]+ = "', table, re.MULTILINE)) > 0
     return {
         name: Kind(
@@ -44,9 +45,9 @@ def read_kinds() -> dict[str, Kind]:
             severity.lower(),
             int(delay),
             alert or f"Drover{name.title().replace('_', '')}",
-            f"docs/runbooks/alerts.md#{section}",
+            f"docs/runbooks/{page or 'alerts'}.md#{section}",
         )
-        for name, severity, delay, alert, section in rows
+        for name, severity, delay, alert, section, page in rows
     }
 
 

@@ -334,102 +334,102 @@ groups:
         expr: subject:drover_problem:age_seconds{kind="pool_nearly_full"} >= 300
         annotations:
           summary: "{{ $labels.subject }} is nearly full."
-          runbook: docs/runbooks/alerts.md#droverpoolnearlyfull
+          runbook: docs/runbooks/storage-alerts.md#droverpoolnearlyfull
       - alert: DroverPoolUnusable
         expr: subject:drover_problem:age_seconds{kind="pool_unusable"} >= 60
         annotations:
           summary: "Some hosts cannot use {{ $labels.subject }}."
-          runbook: docs/runbooks/alerts.md#droverpoolunusable
+          runbook: docs/runbooks/storage-alerts.md#droverpoolunusable
       - alert: DroverCephNoAnswer
         expr: subject:drover_problem:age_seconds{kind="ceph_no_answer"} >= 120
         annotations:
           summary: "{{ $labels.subject }} does not answer, so guests' disks may be waiting."
-          runbook: docs/runbooks/alerts.md#drovercephnoanswer
+          runbook: docs/runbooks/storage-alerts.md#drovercephnoanswer
       - alert: DroverCephError
         expr: subject:drover_problem:age_seconds{kind="ceph_error"} >= 60
         annotations:
           summary: "{{ $labels.subject }} has an error."
-          runbook: docs/runbooks/alerts.md#drovercepherror
+          runbook: docs/runbooks/storage-alerts.md#drovercepherror
       - alert: DroverCephDiskDown
         expr: subject:drover_problem:age_seconds{kind="ceph_disk_down"} >= 60
         annotations:
           summary: "Ceph's disk {{ $labels.subject }} is down."
-          runbook: docs/runbooks/alerts.md#drovercephdiskdown
+          runbook: docs/runbooks/storage-alerts.md#drovercephdiskdown
       - alert: DroverCephMonitorDown
         expr: subject:drover_problem:age_seconds{kind="ceph_monitor_down"} >= 60
         annotations:
           summary: "{{ $labels.subject }} is out of Ceph's quorum."
-          runbook: docs/runbooks/alerts.md#drovercephmonitordown
+          runbook: docs/runbooks/storage-alerts.md#drovercephmonitordown
       - alert: DroverCephDegraded
         expr: subject:drover_problem:age_seconds{kind="ceph_degraded"} >= 1800
         annotations:
           summary: "{{ $labels.subject }} is degraded."
-          runbook: docs/runbooks/alerts.md#drovercephdegraded
+          runbook: docs/runbooks/storage-alerts.md#drovercephdegraded
       - alert: DroverCephNearFull
         expr: subject:drover_problem:age_seconds{kind="ceph_near_full"} >= 600
         annotations:
           summary: "{{ $labels.subject }} is short of space."
-          runbook: docs/runbooks/alerts.md#drovercephnearfull
+          runbook: docs/runbooks/storage-alerts.md#drovercephnearfull
       - alert: DroverCephDrainUnsafe
         expr: subject:drover_problem:age_seconds{kind="ceph_drain_unsafe"} >= 60
         annotations:
           summary: A drained host is no longer safe to reboot.
-          runbook: docs/runbooks/alerts.md#drovercephdrainunsafe
+          runbook: docs/runbooks/storage-alerts.md#drovercephdrainunsafe
       - alert: DroverCephPermitHeld
         expr: subject:drover_problem:age_seconds{kind="ceph_permit_held"} >= 0
         annotations:
           summary: "{{ $labels.subject }} has held Ceph's maintenance permit for over an hour."
-          runbook: docs/runbooks/alerts.md#drovercephpermitheld
+          runbook: docs/runbooks/storage-alerts.md#drovercephpermitheld
       - alert: DroverCephWarning
         expr: subject:drover_problem:age_seconds{kind="ceph_warning"} >= 1800
         annotations:
           summary: "{{ $labels.subject }} has a warning."
-          runbook: docs/runbooks/alerts.md#ceph-has-a-warning
+          runbook: docs/runbooks/storage-alerts.md#ceph-has-a-warning
       - alert: DroverBackupStoreFailed
         expr: subject:drover_problem:age_seconds{kind="backup_store_failed"} >= 300
         annotations:
           summary: "The leader cannot open {{ $labels.subject }}, so nothing can be restored from it."
-          runbook: docs/runbooks/alerts.md#droverbackupstorefailed
+          runbook: docs/runbooks/storage-alerts.md#droverbackupstorefailed
       - alert: DroverClusterBackupOld
         expr: subject:drover_problem:age_seconds{kind="cluster_backup_old"} >= 900
         annotations:
           summary: "{{ $labels.subject }} lacks a recent backup of the cluster's state."
-          runbook: docs/runbooks/alerts.md#droverclusterbackupold
+          runbook: docs/runbooks/storage-alerts.md#droverclusterbackupold
       - alert: DroverBackupUntrackedBlocks
         expr: subject:drover_problem:age_seconds{kind="backup_untracked_blocks"} >= 0
         annotations:
           summary: "Earlier backups in {{ $labels.subject }} may lack changed blocks."
-          runbook: docs/runbooks/alerts.md#droverbackupuntrackedblocks
+          runbook: docs/runbooks/storage-alerts.md#droverbackupuntrackedblocks
       - alert: DroverBackupsDamaged
         expr: subject:drover_problem:age_seconds{kind="backup_damaged"} >= 0
         annotations:
           summary: "Backups of {{ $labels.subject }} are damaged or missing."
-          runbook: docs/runbooks/alerts.md#droverbackupsdamaged
+          runbook: docs/runbooks/storage-alerts.md#droverbackupsdamaged
       - alert: DroverBackupsOverdue
         expr: subject:drover_problem:age_seconds{kind="backup_overdue"} >= 900
         annotations:
           summary: "{{ $labels.subject }} has had no good backup for two scheduled runs."
-          runbook: docs/runbooks/alerts.md#droverbackupsoverdue
+          runbook: docs/runbooks/storage-alerts.md#droverbackupsoverdue
       - alert: DroverBackupsFailed
         expr: subject:drover_problem:age_seconds{kind="backup_failed"} >= 0
         annotations:
           summary: "The last backup of {{ $labels.subject }} has failed."
-          runbook: docs/runbooks/alerts.md#droverbackupsfailed
+          runbook: docs/runbooks/storage-alerts.md#droverbackupsfailed
       - alert: DroverBackupsUnscheduled
         expr: subject:drover_problem:age_seconds{kind="backup_unscheduled"} >= 900
         annotations:
           summary: "{{ $labels.subject }} had scheduled backups, but no active policy selects it now."
-          runbook: docs/runbooks/alerts.md#droverbackupsunscheduled
+          runbook: docs/runbooks/storage-alerts.md#droverbackupsunscheduled
       - alert: DroverBackupsDegraded
         expr: subject:drover_problem:age_seconds{kind="backup_degraded"} >= 900
         annotations:
           summary: "The last backup of {{ $labels.subject }} is weaker than was asked for."
-          runbook: docs/runbooks/alerts.md#droverbackupsdegraded
+          runbook: docs/runbooks/storage-alerts.md#droverbackupsdegraded
       - alert: DroverBackupMaintenanceFailed
         expr: subject:drover_problem:age_seconds{kind="backup_maintenance_failed"} >= 900
         annotations:
           summary: "The backups of {{ $labels.subject }} could not be pruned or verified."
-          runbook: docs/runbooks/alerts.md#droverbackupmaintenancefailed
+          runbook: docs/runbooks/storage-alerts.md#droverbackupmaintenancefailed
       - alert: DroverNotifyTargetFailing
         expr: subject:drover_problem:age_seconds{kind="notify_target_failing"} >= 300
         annotations:

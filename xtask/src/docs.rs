@@ -21,7 +21,7 @@ const ERRORS: &str = "docs/reference/errors.md";
 /// The folders whose code has error codes of its own, besides those of the cluster.
 const ERROR_SOURCES: [&str; 2] = ["ctl/src", "controller/src/rest"];
 const ALERT_RULES: &str = "deploy/prometheus/alerts.yml";
-const ALERT_RUNBOOKS: &str = "docs/runbooks/alerts.md";
+const ALERT_RUNBOOKS: [&str; 2] = ["docs/runbooks/alerts.md", "docs/runbooks/storage-alerts.md"];
 /// The default preprocessors would rename each `README.md`, but not the links to it.
 const BOOK_CONFIG: &str = r#"[book]
 title = "Drover"
@@ -81,7 +81,11 @@ fn build() -> Outcome<()> {
 
 fn checked_pages() -> Outcome<Pages> {
     markdown::check()?;
-    check_runbooks(&read(ALERT_RULES)?, &read(ALERT_RUNBOOKS)?)?;
+    let mut runbooks = Pages::new();
+    for path in ALERT_RUNBOOKS {
+        runbooks.insert(path.to_owned(), read(path)?);
+    }
+    check_runbooks(&read(ALERT_RULES)?, &runbooks)?;
     let summary = summary(&read(INDEX)?);
     let mut pages = Pages::new();
     for path in links(&summary) {
@@ -134,27 +138,29 @@ fn check_linked_pages_listed(pages: &Pages) -> Outcome<()> {
 }
 
 /// Checks that each alert names a section of `runbooks`: the one with its name, if there is one.
-fn check_runbooks(rules: &str, runbooks: &str) -> Outcome<()> {
-    let sections: Vec<String> = runbooks
-        .lines()
-        .filter_map(|line| line.strip_prefix("## "))
-        .map(|heading| heading.to_lowercase().replace(' ', "-"))
-        .collect();
-    let prefix = format!("runbook: {ALERT_RUNBOOKS}#");
+fn check_runbooks(rules: &str, runbooks: &Pages) -> Outcome<()> {
+    let mut sections = Vec::new();
+    for (page, text) in runbooks {
+        for heading in text.lines().filter_map(|line| line.strip_prefix("## ")) {
+            sections.push(format!("{page}#{}", heading.to_lowercase().replace(' ', "-")));
+        }
+    }
     for rule in rules.split("- alert: ").skip(1) {
         let name = rule.lines().next().unwrap_or_default();
-        let own = name.to_lowercase();
+        let anchor = format!("#{}", name.to_lowercase());
         let named = rule
             .lines()
-            .find_map(|line| line.trim().strip_prefix(prefix.as_str()));
-        if sections.contains(&own) && named != Some(own.as_str()) {
+            .find_map(|line| line.trim().strip_prefix("runbook: "));
+        let own = sections.iter().find(|section| section.ends_with(&anchor));
+        if let Some(own) = own.filter(|own| named != Some(own.as_str())) {
             return Err(format!(
-                "{ALERT_RULES}: {name} needs the annotation `{prefix}{own}`"
+                "{ALERT_RULES}: {name} needs the annotation `runbook: {own}`"
             ));
         }
         if !sections.iter().any(|section| named == Some(section.as_str())) {
+            let pages = ALERT_RUNBOOKS.join(" or ");
             return Err(format!(
-                "{ALERT_RULES}: the runbook of {name} must be a section of {ALERT_RUNBOOKS}"
+                "{ALERT_RULES}: the runbook of {name} must be a section of {pages}"
             ));
         }
     }
@@ -213,18 +219,26 @@ mod tests {
 
     #[test]
     fn an_alert_names_an_existing_section_and_prefers_its_own() {
-        let rule = format!("- alert: HostDown\n  runbook: {ALERT_RUNBOOKS}#hostdown\n");
-        assert_eq!(check_runbooks(&rule, "## HostDown\n"), Ok(()));
+        let check = |rules: &str, page: &str, text: &str| {
+            check_runbooks(rules, &Pages::from([(page.to_owned(), text.to_owned())]))
+        };
+        let rule = "- alert: HostDown\n  runbook: a.md#hostdown\n";
+        assert_eq!(check(rule, "a.md", "## HostDown\n"), Ok(()));
         assert!(
-            check_runbooks(&rule, "## HostDownAgain\n")
+            check(rule, "a.md", "## HostDownAgain\n")
                 .unwrap_err()
                 .contains("section")
         );
+        assert!(
+            check(rule, "b.md", "## HostDown\n")
+                .unwrap_err()
+                .contains("b.md#hostdown")
+        );
         let shared = rule.replace("#hostdown", "#a-host-is-lost");
-        assert_eq!(check_runbooks(&shared, "## A host is lost\n"), Ok(()));
+        assert_eq!(check(&shared, "a.md", "## A host is lost\n"), Ok(()));
         let copied = rule.replace("HostDown", "Host");
         assert!(
-            check_runbooks(&copied, "## Host\n")
+            check(&copied, "a.md", "## Host\n")
                 .unwrap_err()
                 .contains("annotation")
         );

@@ -25,17 +25,27 @@ pub struct ProblemKind {
     pub remedy: &'static str,
 }
 
-/// Declares a constant for each row, and [`KINDS`]. A row has the name, severity, delay in seconds, alert and section of
-/// `alerts.md`, followed by the plural and the remedy.
+/// The path of a runbook's section. Without a page, the section is in `alerts.md`.
+macro_rules! runbook {
+    ($section:literal) => {
+        runbook!($section, "alerts")
+    };
+    ($section:literal, $page:literal) => {
+        concat!("docs/runbooks/", $page, ".md#", $section)
+    };
+}
+
+/// Declares a constant for each row, and [`KINDS`]. A row has the name, severity, delay in seconds, alert and runbook,
+/// followed by the plural and the remedy.
 macro_rules! kinds {
-    ($($constant:ident = $name:literal, $severity:ident, $delay_s:literal, $alert:expr, $section:literal,
-        $plural:literal, $remedy:literal;)*) => {
+    ($($constant:ident = $name:literal, $severity:ident, $delay_s:literal, $alert:expr,
+        $section:literal $(in $page:literal)?, $plural:literal, $remedy:literal;)*) => {
         $(pub(crate) const $constant: ProblemKind = ProblemKind {
             name: $name,
             severity: Severity::$severity,
             delay: Duration::from_secs($delay_s),
             alert: $alert,
-            runbook: concat!("docs/runbooks/alerts.md#", $section),
+            runbook: runbook!($section $(, $page)?),
             plural: $plural,
             remedy: $remedy,
         };)*
@@ -136,51 +146,51 @@ kinds! {
         "VMs have no host that can enforce their firewall policies", "run `ctl host check` for the remedy";
 
     // "pool/NAME".
-    POOL_NEARLY_FULL = "pool_nearly_full", Warning, 300, Some("DroverPoolNearlyFull"), "droverpoolnearlyfull",
+    POOL_NEARLY_FULL = "pool_nearly_full", Warning, 300, Some("DroverPoolNearlyFull"), "droverpoolnearlyfull" in "storage-alerts",
         "pools are nearly full", "delete or move volumes and snapshots, or enlarge the storage";
-    POOL_UNUSABLE = "pool_unusable", Warning, 60, Some("DroverPoolUnusable"), "droverpoolunusable",
+    POOL_UNUSABLE = "pool_unusable", Warning, 60, Some("DroverPoolUnusable"), "droverpoolunusable" in "storage-alerts",
         "pools are unusable on some hosts", "check that the storage is mounted or reachable on these hosts";
 
     // "ceph/FSID". A daemon is "osd/NUMBER" or "monitor/NAME", and the permit belongs to "host/NAME".
-    CEPH_NO_ANSWER = "ceph_no_answer", Critical, 120, Some("DroverCephNoAnswer"), "drovercephnoanswer",
+    CEPH_NO_ANSWER = "ceph_no_answer", Critical, 120, Some("DroverCephNoAnswer"), "drovercephnoanswer" in "storage-alerts",
         "Ceph clusters do not answer", "check that most monitors run";
-    CEPH_ERROR = "ceph_error", Critical, 60, Some("DroverCephError"), "drovercepherror",
+    CEPH_ERROR = "ceph_error", Critical, 60, Some("DroverCephError"), "drovercepherror" in "storage-alerts",
         "Ceph clusters have errors", "see `ctl ceph status`";
-    CEPH_DISK_DOWN = "ceph_disk_down", Warning, 60, Some("DroverCephDiskDown"), "drovercephdiskdown",
+    CEPH_DISK_DOWN = "ceph_disk_down", Warning, 60, Some("DroverCephDiskDown"), "drovercephdiskdown" in "storage-alerts",
         "Ceph disks are down", "see `ctl ceph status`";
-    CEPH_MONITOR_DOWN = "ceph_monitor_down", Warning, 60, Some("DroverCephMonitorDown"), "drovercephmonitordown",
+    CEPH_MONITOR_DOWN = "ceph_monitor_down", Warning, 60, Some("DroverCephMonitorDown"), "drovercephmonitordown" in "storage-alerts",
         "Ceph monitors are down", "see `ctl ceph status`";
-    CEPH_DEGRADED = "ceph_degraded", Warning, 1800, Some("DroverCephDegraded"), "drovercephdegraded",
+    CEPH_DEGRADED = "ceph_degraded", Warning, 1800, Some("DroverCephDegraded"), "drovercephdegraded" in "storage-alerts",
         "Ceph clusters are degraded", "see `ctl ceph status`";
-    CEPH_NEAR_FULL = "ceph_near_full", Warning, 600, Some("DroverCephNearFull"), "drovercephnearfull",
+    CEPH_NEAR_FULL = "ceph_near_full", Warning, 600, Some("DroverCephNearFull"), "drovercephnearfull" in "storage-alerts",
         "Ceph clusters are short of space", "see `ctl ceph status`";
-    CEPH_DRAIN_UNSAFE = "ceph_drain_unsafe", Warning, 60, Some("DroverCephDrainUnsafe"), "drovercephdrainunsafe",
+    CEPH_DRAIN_UNSAFE = "ceph_drain_unsafe", Warning, 60, Some("DroverCephDrainUnsafe"), "drovercephdrainunsafe" in "storage-alerts",
         "drained hosts are no longer safe to reboot", "see `ctl ceph status`";
-    CEPH_PERMIT_HELD = "ceph_permit_held", Warning, 0, Some("DroverCephPermitHeld"), "drovercephpermitheld",
+    CEPH_PERMIT_HELD = "ceph_permit_held", Warning, 0, Some("DroverCephPermitHeld"), "drovercephpermitheld" in "storage-alerts",
         "hosts hold Ceph's maintenance permit for too long", "see `ctl ceph status`";
-    CEPH_WARNING = "ceph_warning", Warning, 1800, None, "ceph-has-a-warning",
+    CEPH_WARNING = "ceph_warning", Warning, 1800, None, "ceph-has-a-warning" in "storage-alerts",
         "Ceph clusters have warnings", "see `ctl ceph status`";
 
     // "store/NAME".
-    BACKUP_STORE_FAILED = "backup_store_failed", Critical, 300, Some("DroverBackupStoreFailed"), "droverbackupstorefailed",
+    BACKUP_STORE_FAILED = "backup_store_failed", Critical, 300, Some("DroverBackupStoreFailed"), "droverbackupstorefailed" in "storage-alerts",
         "backup stores cannot be opened", "run `ctl backup store check`, and repair the server or the settings";
-    CLUSTER_BACKUP_OLD = "cluster_backup_old", Warning, 900, Some("DroverClusterBackupOld"), "droverclusterbackupold",
+    CLUSTER_BACKUP_OLD = "cluster_backup_old", Warning, 900, Some("DroverClusterBackupOld"), "droverclusterbackupold" in "storage-alerts",
         "stores lack a recent backup of the cluster's state", "check that all controllers have `drover-backup` and `restic`, and reach the store";
-    BACKUP_UNTRACKED_BLOCKS = "backup_untracked_blocks", Warning, 0, Some("DroverBackupUntrackedBlocks"), "droverbackupuntrackedblocks",
+    BACKUP_UNTRACKED_BLOCKS = "backup_untracked_blocks", Warning, 0, Some("DroverBackupUntrackedBlocks"), "droverbackupuntrackedblocks" in "storage-alerts",
         "stores have backups that may lack changes", "find the VM by the event `backup.untracked_blocks`, and avoid restoring its earlier backups";
 
     // "vm/NAME", or "backups/UUID" after the VM was deleted. A backup has failed only after its retries.
-    BACKUP_DAMAGED = "backup_damaged", Critical, 0, Some("DroverBackupsDamaged"), "droverbackupsdamaged",
+    BACKUP_DAMAGED = "backup_damaged", Critical, 0, Some("DroverBackupsDamaged"), "droverbackupsdamaged" in "storage-alerts",
         "VMs have damaged or missing backups", "check the store's disks, and run `ctl backup verify`";
-    BACKUP_OVERDUE = "backup_overdue", Critical, 900, Some("DroverBackupsOverdue"), "droverbackupsoverdue",
+    BACKUP_OVERDUE = "backup_overdue", Critical, 900, Some("DroverBackupsOverdue"), "droverbackupsoverdue" in "storage-alerts",
         "VMs have overdue backups", "see `ctl backup status`, and run `ctl backup create`";
-    BACKUP_FAILED = "backup_failed", Warning, 0, Some("DroverBackupsFailed"), "droverbackupsfailed",
+    BACKUP_FAILED = "backup_failed", Warning, 0, Some("DroverBackupsFailed"), "droverbackupsfailed" in "storage-alerts",
         "VMs have failed backups", "remove the cause, and run `ctl backup create`";
-    BACKUP_UNSCHEDULED = "backup_unscheduled", Warning, 900, Some("DroverBackupsUnscheduled"), "droverbackupsunscheduled",
+    BACKUP_UNSCHEDULED = "backup_unscheduled", Warning, 900, Some("DroverBackupsUnscheduled"), "droverbackupsunscheduled" in "storage-alerts",
         "VMs have no scheduled backups any more", "see `ctl backup policy list`";
-    BACKUP_DEGRADED = "backup_degraded", Warning, 900, Some("DroverBackupsDegraded"), "droverbackupsdegraded",
+    BACKUP_DEGRADED = "backup_degraded", Warning, 900, Some("DroverBackupsDegraded"), "droverbackupsdegraded" in "storage-alerts",
         "VMs have degraded backups", "remove the cause before the next backup";
-    BACKUP_MAINTENANCE_FAILED = "backup_maintenance_failed", Warning, 900, Some("DroverBackupMaintenanceFailed"), "droverbackupmaintenancefailed",
+    BACKUP_MAINTENANCE_FAILED = "backup_maintenance_failed", Warning, 900, Some("DroverBackupMaintenanceFailed"), "droverbackupmaintenancefailed" in "storage-alerts",
         "VMs have backups that could not be pruned or verified", "remove the cause, and run `ctl backup verify`";
 
     // "notify/NAME".

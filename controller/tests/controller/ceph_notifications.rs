@@ -63,7 +63,10 @@ async fn dead_disk_and_its_return_are_reported() {
     let began = next_about_a_disk(&mut entries).await;
     assert_eq!(began["status"], "began");
     assert_eq!(began["subject"], "osd/0");
-    assert_eq!(began["runbook"], "docs/runbooks/alerts.md#drovercephdiskdown");
+    assert_eq!(
+        began["runbook"],
+        "docs/runbooks/storage-alerts.md#drovercephdiskdown"
+    );
     let title = began["title"].as_str().unwrap();
     assert!(
         title.starts_with("Ceph disk osd.0 on host1 (") && title.ends_with(") is down"),

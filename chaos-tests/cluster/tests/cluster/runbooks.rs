@@ -14,7 +14,7 @@ const REINSTALLED: &str = "runbooks/reinstalled-host.md";
 const REPLACE: &str = "runbooks/replace-controller.md";
 const RESTORE: &str = "runbooks/restore-cluster.md";
 const CERTIFICATES: &str = "guides/certificates.md";
-const OPERATIONS: &str = "guides/operations.md";
+const CLUSTER_BACKUP: &str = "guides/cluster-backup.md";
 
 const MACHINES: [(&str, &str); 5] = [
     ("node1", "10.0.0.1"),
@@ -200,7 +200,7 @@ fn recover_from_a_lost_data_folder(site: &Site) {
 fn reinstall_keeping_the_record(site: &Site) {
     let lab = &site.lab;
     lab.on(ADMIN, "ctl host set node2 --label rack=a");
-    let mut backup = site.read(OPERATIONS, "Backing up the cluster");
+    let mut backup = site.read(CLUSTER_BACKUP, "Backing up the cluster");
     backup.run(ADMIN, "ctl cluster backup");
     backup.run("node2", "tar");
     lab.on("node2", "tar -cf pool.tar -C / var/lib/drover/pool");
