@@ -175,11 +175,7 @@ impl<'a, R: Scoped> Incoming<'a, R> {
             return Box::pin(async move {
                 let (shared, message) = (&self.api.shared, self.request.get_ref());
                 let caller = Caller::from_request(&self.request, &shared.cluster, Service::Controller)?;
-                let reader = shared.admit::<R>(&caller, message)?;
-                let redacted = move || shared.redact(&reader, look(shared, message, &reader));
-                Ok(Response::new(
-                    shared.overload.read(&caller.audit_name(), redacted).await?,
-                ))
+                read_locally::<R>(shared, &caller, message, look).await
             });
         }
         self.call(move |call, message| async move {
@@ -206,11 +202,7 @@ impl<'a, R: Scoped> Incoming<'a, R> {
                     return answer;
                 }
             }
-            let reader = shared.admit::<R>(&caller, &message)?;
-            let redacted = move || shared.redact(&reader, look(shared, &message, &reader));
-            Ok(Response::new(
-                shared.overload.read(&caller.audit_name(), redacted).await?,
-            ))
+            read_locally::<R>(shared, &caller, &message, look).await
         })
     }
 
@@ -313,6 +305,20 @@ impl<'a, R: Scoped> Incoming<'a, R> {
             Ok(response)
         })
     }
+}
+
+/// Answers a read from this controller's state, with only what the caller may see.
+async fn read_locally<R: Scoped>(
+    shared: &Shared,
+    caller: &Caller,
+    message: &R::Request,
+    look: impl Fn(&Shared, &R::Request, &Reader) -> Result<R::Response, ApiError> + Send,
+) -> Answer<R::Response> {
+    let reader = shared.admit::<R>(caller, message)?;
+    let redacted = move || shared.redact(&reader, look(shared, message, &reader));
+    Ok(Response::new(
+        shared.overload.read(&caller.audit_name(), redacted).await?,
+    ))
 }
 
 /// Runs admission control for the request, if the cluster's policy is enforced.
