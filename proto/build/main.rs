@@ -13,20 +13,28 @@ use std::{env, fs};
 
 type Result<T> = std::result::Result<T, Box<dyn std::error::Error>>;
 
-/// Released types that are `Eq` and `Hash`. prost derives neither for a type that contains a list of messages, such as side
-/// effects.
-const HASHED: [&str; 14] = [
+/// Released types that are `Eq` and `Hash`, and their parts. prost derives neither for a type that contains a list of messages,
+/// such as side effects. `tests/generated.rs` fails if a released type is missing here.
+const HASHED: [&str; 22] = [
+    "AddBackupStoreRequest",
     "BackupPolicy",
+    "BackupStore",
     "CephPool",
     "CreateVolume",
     "CreateVolumeRequest",
+    "HearRequest",
+    "KeeperRuns",
+    "QuerySilenceResponse",
     "Quota",
     "ReadBackupDisk",
     "RestoredDisk",
     "Revocation",
+    "RunSilences",
     "SetBackupPolicyRequest",
     "SideEffect",
+    "StoreAccess",
     "StoredBackupPolicy",
+    "StoredBackupStore",
     "StoredStep",
     "Volume",
     "VolumeContent",
