@@ -9,7 +9,7 @@ import { imageNames } from "../../lib/images";
 import { FormDialog } from "../../parts/dialog";
 import { DialogButton } from "../../parts/dialog-button";
 import { Check, Choice, TextField } from "../../parts/field";
-import { Loaded } from "../../parts/loaded";
+import { LiveTable } from "../../parts/live-table";
 import { NameChoice } from "../../parts/name-choice";
 import { Panel } from "../../parts/panel";
 
@@ -41,30 +41,12 @@ export function PublicationsPanel() {
   );
   return (
     <Panel title="Published to teams" flush actions={publish}>
-      <Loaded live={live}>
-        {(all) =>
-          all.length === 0 ? (
-            <p class="nothing">No template, image or network is published.</p>
-          ) : (
-            <table>
-              <thead>
-                <tr>
-                  <th>Object</th>
-                  <th>Teams</th>
-                  <th>
-                    <span class="for-readers">Actions</span>
-                  </th>
-                </tr>
-              </thead>
-              <tbody>
-                {all.map((one) => (
-                  <Line key={`${one.kind}/${one.name}`} publication={one} />
-                ))}
-              </tbody>
-            </table>
-          )
-        }
-      </Loaded>
+      <LiveTable
+        live={live}
+        empty="No template, image or network is published."
+        columns={["Object", "Teams"]}
+        row={(one) => <Line key={`${one.kind}/${one.name}`} publication={one} />}
+      />
     </Panel>
   );
 }

@@ -12,7 +12,7 @@ import { FormDialog } from "../../parts/dialog";
 import { DialogButton } from "../../parts/dialog-button";
 import { TextField } from "../../parts/field";
 import { LabelField } from "../../parts/labels-field";
-import { Loaded } from "../../parts/loaded";
+import { LiveTable } from "../../parts/live-table";
 import { Panel } from "../../parts/panel";
 
 export function QuotasPanel() {
@@ -32,30 +32,12 @@ export function QuotasPanel() {
         </DialogButton>
       }
     >
-      <Loaded live={live}>
-        {(all) =>
-          all.length === 0 ? (
-            <p class="nothing">No quotas.</p>
-          ) : (
-            <table>
-              <thead>
-                <tr>
-                  <th>Team</th>
-                  <th>Usage</th>
-                  <th>
-                    <span class="for-readers">Actions</span>
-                  </th>
-                </tr>
-              </thead>
-              <tbody>
-                {all.map((quota) => (
-                  <Line key={quota.label} quota={quota} />
-                ))}
-              </tbody>
-            </table>
-          )
-        }
-      </Loaded>
+      <LiveTable
+        live={live}
+        empty="No quotas."
+        columns={["Team", "Usage"]}
+        row={(quota) => <Line key={quota.label} quota={quota} />}
+      />
     </Panel>
   );
 }

@@ -10,7 +10,7 @@ import { Confirm } from "../../parts/confirm";
 import { Copy } from "../../parts/copy";
 import { Dialog, FormDialog } from "../../parts/dialog";
 import { TextField } from "../../parts/field";
-import { Loaded } from "../../parts/loaded";
+import { LiveTable } from "../../parts/live-table";
 import { Notice } from "../../parts/notice";
 import { Panel } from "../../parts/panel";
 import { Ago } from "../../parts/time";
@@ -37,38 +37,20 @@ export function TokensPanel() {
         </Button>
       }
     >
-      <Loaded live={live}>
-        {(all) =>
-          all.length === 0 ? (
-            <p class="nothing">No tokens. Programs authenticate with a token instead of a password.</p>
-          ) : (
-            <table>
-              <thead>
-                <tr>
-                  <th>Purpose</th>
-                  <th>User</th>
-                  <th class="wide">Roles</th>
-                  <th class="wide">Created</th>
-                  <th>Expires</th>
-                  <th>
-                    <span class="for-readers">Actions</span>
-                  </th>
-                </tr>
-              </thead>
-              <tbody>
-                {all.map((token) => (
-                  <Line
-                    key={token.id}
-                    token={token}
-                    isOwn={token.id === own}
-                    onRevoke={() => setQuestion({ what: "revoke", token })}
-                  />
-                ))}
-              </tbody>
-            </table>
-          )
-        }
-      </Loaded>
+      <LiveTable
+        live={live}
+        empty="No tokens. Programs authenticate with a token instead of a password."
+        columns={["Purpose", "User", "Roles", "Created", "Expires"]}
+        wide={["Roles", "Created"]}
+        row={(token) => (
+          <Line
+            key={token.id}
+            token={token}
+            isOwn={token.id === own}
+            onRevoke={() => setQuestion({ what: "revoke", token })}
+          />
+        )}
+      />
       {question?.what === "create" && <CreateDialog onCreated={setCreated} onClose={close} />}
       {created && <SecretDialog created={created} onClose={() => setCreated(null)} />}
       {question?.what === "revoke" && (

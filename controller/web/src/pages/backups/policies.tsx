@@ -14,7 +14,7 @@ import { Check, Choice, NameField, TextField } from "../../parts/field";
 import { Folded } from "../../parts/folded";
 import { useForm } from "../../parts/form";
 import { LabelsField } from "../../parts/labels-field";
-import { Loaded } from "../../parts/loaded";
+import { LiveTable } from "../../parts/live-table";
 import { Panel } from "../../parts/panel";
 import { SelectedVms } from "../../parts/policy-notes";
 import { Ago } from "../../parts/time";
@@ -41,32 +41,13 @@ export function PoliciesPanel() {
   );
   return (
     <Panel title="Policies" flush actions={create}>
-      <Loaded live={live}>
-        {(all) =>
-          all.length === 0 ? (
-            <p class="nothing">No backup policies.</p>
-          ) : (
-            <table>
-              <thead>
-                <tr>
-                  <th>Policy</th>
-                  <th class="wide">Schedule</th>
-                  <th class="wide">Keeps</th>
-                  <th>Next run</th>
-                  <th>
-                    <span class="for-readers">Actions</span>
-                  </th>
-                </tr>
-              </thead>
-              <tbody>
-                {all.map((policy) => (
-                  <Line key={policy.name} policy={policy} stores={stores} />
-                ))}
-              </tbody>
-            </table>
-          )
-        }
-      </Loaded>
+      <LiveTable
+        live={live}
+        empty="No backup policies."
+        columns={["Policy", "Schedule", "Keeps", "Next run"]}
+        wide={["Schedule", "Keeps"]}
+        row={(policy) => <Line key={policy.name} policy={policy} stores={stores} />}
+      />
     </Panel>
   );
 }

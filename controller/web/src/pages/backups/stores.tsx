@@ -11,7 +11,7 @@ import { useAction } from "../../parts/action";
 import { Button } from "../../parts/button";
 import { Confirm } from "../../parts/confirm";
 import { DialogButton } from "../../parts/dialog-button";
-import { Loaded } from "../../parts/loaded";
+import { LiveTable } from "../../parts/live-table";
 import { Because } from "../../parts/notice";
 import { Panel } from "../../parts/panel";
 import { Status } from "../../parts/status";
@@ -34,31 +34,13 @@ export function StoresPanel() {
   );
   return (
     <Panel title="Stores" flush actions={add}>
-      <Loaded live={live}>
-        {(all) =>
-          all.length === 0 ? (
-            <p class="nothing">No backup stores.</p>
-          ) : (
-            <table>
-              <thead>
-                <tr>
-                  <th>Store</th>
-                  <th class="wide">Used</th>
-                  <th>Cluster's state</th>
-                  <th>
-                    <span class="for-readers">Actions</span>
-                  </th>
-                </tr>
-              </thead>
-              <tbody>
-                {all.map((store) => (
-                  <Line key={store.name} store={store} />
-                ))}
-              </tbody>
-            </table>
-          )
-        }
-      </Loaded>
+      <LiveTable
+        live={live}
+        empty="No backup stores."
+        columns={["Store", "Used", "Cluster's state"]}
+        wide={["Used"]}
+        row={(store) => <Line key={store.name} store={store} />}
+      />
     </Panel>
   );
 }

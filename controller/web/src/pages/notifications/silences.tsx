@@ -8,7 +8,7 @@ import type { Silence } from "../../api/types";
 import { useAction } from "../../parts/action";
 import { Button } from "../../parts/button";
 import { DialogButton } from "../../parts/dialog-button";
-import { Loaded } from "../../parts/loaded";
+import { LiveTable } from "../../parts/live-table";
 import { Panel } from "../../parts/panel";
 import { ALL_KINDS, SilenceDialog } from "../../parts/silence-button";
 import { Subject } from "../../parts/subject";
@@ -28,31 +28,13 @@ export function SilencesPanel() {
   );
   return (
     <Panel title="Silences" flush actions={add}>
-      <Loaded live={live}>
-        {(all) =>
-          all.length === 0 ? (
-            <p class="nothing">No silences.</p>
-          ) : (
-            <table>
-              <thead>
-                <tr>
-                  <th>Subject</th>
-                  <th>Ends</th>
-                  <th class="wide">Set by</th>
-                  <th>
-                    <span class="for-readers">Actions</span>
-                  </th>
-                </tr>
-              </thead>
-              <tbody>
-                {all.map((silence) => (
-                  <Line key={`${silence.subject} ${silence.kind ?? ""}`} silence={silence} />
-                ))}
-              </tbody>
-            </table>
-          )
-        }
-      </Loaded>
+      <LiveTable
+        live={live}
+        empty="No silences."
+        columns={["Subject", "Ends", "Set by"]}
+        wide={["Set by"]}
+        row={(silence) => <Line key={`${silence.subject} ${silence.kind ?? ""}`} silence={silence} />}
+      />
     </Panel>
   );
 }

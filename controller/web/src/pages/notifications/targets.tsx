@@ -9,7 +9,7 @@ import { useAction } from "../../parts/action";
 import { Button } from "../../parts/button";
 import { Confirm } from "../../parts/confirm";
 import { DialogButton } from "../../parts/dialog-button";
-import { Loaded } from "../../parts/loaded";
+import { LiveTable } from "../../parts/live-table";
 import { Panel } from "../../parts/panel";
 import { Status } from "../../parts/status";
 import { Ago } from "../../parts/time";
@@ -24,30 +24,13 @@ export function TargetsPanel() {
   );
   return (
     <Panel title="Targets" flush actions={add}>
-      <Loaded live={live}>
-        {(all) =>
-          all.length === 0 ? (
-            <p class="nothing">No targets. The cluster tells nobody about its problems.</p>
-          ) : (
-            <table>
-              <thead>
-                <tr>
-                  <th>Target</th>
-                  <th class="wide">Gets</th>
-                  <th>
-                    <span class="for-readers">Actions</span>
-                  </th>
-                </tr>
-              </thead>
-              <tbody>
-                {all.map((target) => (
-                  <Line key={target.name} target={target} />
-                ))}
-              </tbody>
-            </table>
-          )
-        }
-      </Loaded>
+      <LiveTable
+        live={live}
+        empty="No targets. The cluster tells nobody about its problems."
+        columns={["Target", "Gets"]}
+        wide={["Gets"]}
+        row={(target) => <Line key={target.name} target={target} />}
+      />
     </Panel>
   );
 }

@@ -16,7 +16,7 @@ import { DialogButton } from "../../parts/dialog-button";
 import { Check } from "../../parts/field";
 import { useForm } from "../../parts/form";
 import { ImageFields } from "../../parts/image-fields";
-import { Loaded } from "../../parts/loaded";
+import { LiveTable } from "../../parts/live-table";
 import { Panel } from "../../parts/panel";
 import { Status } from "../../parts/status";
 import { TaskProgress, useTask } from "../../parts/task";
@@ -41,36 +41,15 @@ export function ImagesPanel() {
         </DialogButton>
       }
     >
-      <Loaded live={live}>
-        {(all) =>
-          all.length === 0 ? (
-            <p class="nothing">No images. Add a cloud image, an installer's ISO or a kernel.</p>
-          ) : (
-            <table>
-              <thead>
-                <tr>
-                  <th>Image</th>
-                  <th>Format</th>
-                  <th class="wide">Size</th>
-                  <th class="wide">Stored on</th>
-                  <th>
-                    <span class="for-readers">Actions</span>
-                  </th>
-                </tr>
-              </thead>
-              <tbody>
-                {all.map((image) => (
-                  <Line
-                    key={`${image.name} ${image.blake3}`}
-                    image={image}
-                    onDelete={() => setLeaving(image.name)}
-                  />
-                ))}
-              </tbody>
-            </table>
-          )
-        }
-      </Loaded>
+      <LiveTable
+        live={live}
+        empty="No images. Add a cloud image, an installer's ISO or a kernel."
+        columns={["Image", "Format", "Size", "Stored on"]}
+        wide={["Size", "Stored on"]}
+        row={(image) => (
+          <Line key={`${image.name} ${image.blake3}`} image={image} onDelete={() => setLeaving(image.name)} />
+        )}
+      />
       {leaving && (
         <Confirm
           title={`Delete ${leaving}?`}

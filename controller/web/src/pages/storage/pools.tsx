@@ -12,7 +12,7 @@ import { Confirm } from "../../parts/confirm";
 import { FormDialog } from "../../parts/dialog";
 import { DialogButton } from "../../parts/dialog-button";
 import { TextField } from "../../parts/field";
-import { Loaded } from "../../parts/loaded";
+import { LiveTable } from "../../parts/live-table";
 import { SpaceMeter } from "../../parts/meter";
 import { Panel } from "../../parts/panel";
 import { say } from "../../parts/toasts";
@@ -40,31 +40,13 @@ export function PoolsPanel() {
         </Button>
       }
     >
-      <Loaded live={live}>
-        {(all) =>
-          all.length === 0 ? (
-            <p class="nothing">No pools.</p>
-          ) : (
-            <table>
-              <thead>
-                <tr>
-                  <th>Pool</th>
-                  <th class="wide">Hosts</th>
-                  <th>Space</th>
-                  <th>
-                    <span class="for-readers">Actions</span>
-                  </th>
-                </tr>
-              </thead>
-              <tbody>
-                {all.map((pool) => (
-                  <Line key={pool.name} pool={pool} onRemove={() => setLeaving(pool.name)} />
-                ))}
-              </tbody>
-            </table>
-          )
-        }
-      </Loaded>
+      <LiveTable
+        live={live}
+        empty="No pools."
+        columns={["Pool", "Hosts", "Space"]}
+        wide={["Hosts"]}
+        row={(pool) => <Line key={pool.name} pool={pool} onRemove={() => setLeaving(pool.name)} />}
+      />
       {isOpen && <AddDialog onClose={() => setOpen(false)} />}
       {leaving && (
         <Confirm

@@ -14,7 +14,7 @@ import { Confirm } from "../../parts/confirm";
 import { CopyFields, type CopyOptions } from "../../parts/copy-fields";
 import { FormDialog } from "../../parts/dialog";
 import { Check, Choice, TextField } from "../../parts/field";
-import { Loaded } from "../../parts/loaded";
+import { LiveTable } from "../../parts/live-table";
 import { Panel } from "../../parts/panel";
 import { PoolField } from "../../parts/pool-field";
 import { Status } from "../../parts/status";
@@ -64,36 +64,13 @@ export function SnapshotsPanel({ vm }: { vm: Vm }) {
         </Button>
       }
     >
-      <Loaded live={live}>
-        {(all) =>
-          all.length === 0 ? (
-            <p class="nothing">
-              No snapshots. A snapshot holds the VM's memory, devices and disks at one instant, or only its
-              disks.
-            </p>
-          ) : (
-            <table>
-              <thead>
-                <tr>
-                  <th>Name</th>
-                  <th>State</th>
-                  <th class="wide">Stored</th>
-                  <th class="wide">Guest paused</th>
-                  <th class="wide">Taken</th>
-                  <th>
-                    <span class="for-readers">Actions</span>
-                  </th>
-                </tr>
-              </thead>
-              <tbody>
-                {all.map((snapshot) => (
-                  <Line key={snapshot.id} vm={vm} snapshot={snapshot} ask={setQuestion} />
-                ))}
-              </tbody>
-            </table>
-          )
-        }
-      </Loaded>
+      <LiveTable
+        live={live}
+        empty="No snapshots. A snapshot holds the VM's memory, devices and disks at one instant, or only its disks."
+        columns={["Name", "State", "Stored", "Guest paused", "Taken"]}
+        wide={["Stored", "Guest paused", "Taken"]}
+        row={(snapshot) => <Line key={snapshot.id} vm={vm} snapshot={snapshot} ask={setQuestion} />}
+      />
       {question?.what === "take" && <TakeDialog vm={vm} onClose={close} />}
       {question?.what === "clone" && <CloneDialog vm={vm} snapshot={question.snapshot} onClose={close} />}
       {question?.what === "move" && <MoveDialog snapshot={question.snapshot} onClose={close} />}
