@@ -39,7 +39,10 @@ export default defineConfig({
     {
       name: "screenshot",
       testMatch: "screenshot.spec.ts",
-      use: { viewport: { width: 1100, height: 620 }, baseURL: cluster ?? "" },
+      // Its hosts may be emulated.
+      timeout: 900_000,
+      expect: { timeout: 180_000 },
+      use: { baseURL: cluster ?? "" },
     },
   ],
   webServer: cluster

@@ -11,13 +11,14 @@ mod shell;
 
 use std::path::Path;
 
-use self::cluster::Cluster;
+pub use self::cluster::{Cluster, START_TIMEOUT};
 use self::probe::Guest;
 use crate::Outcome;
 use crate::artifacts::build_plain;
 use crate::setup::{Need, kvm_problem, prepare};
 
-const EMULATION_NOTE: &str =
+/// Explains the times of a cluster with emulated hosts.
+pub const EMULATION_NOTE: &str =
     "The hosts are emulated: a blackout of seconds comes from the emulation. With KVM it is milliseconds.";
 
 /// The command line.
@@ -75,7 +76,7 @@ pub fn run(words: &[&str]) -> Outcome<()> {
 }
 
 /// Why this machine's KVM cannot boot the Linux guest; `None` if it can.
-fn stock_kernel_problem() -> Option<String> {
+pub fn stock_kernel_problem() -> Option<String> {
     let problem = "This machine's KVM (kvm_pvm) cannot boot a stock Linux kernel.";
     Path::new("/sys/module/kvm_pvm")
         .exists()

@@ -5,6 +5,7 @@
 
 mod markdown;
 mod reference;
+mod screenshots;
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -15,7 +16,7 @@ use crate::Outcome;
 use crate::artifacts::target_dir;
 use crate::tool::{ROOT, ask, command, git, show, succeeds};
 
-const USAGE: &str = "usage: cargo xtask docs [--check]";
+const USAGE: &str = "usage: cargo xtask docs [--check | --screenshots [--binaries DIR]]";
 const INDEX: &str = "docs/README.md";
 const ERRORS: &str = "docs/reference/errors.md";
 /// The folders whose code has error codes of its own, besides those of the cluster.
@@ -43,6 +44,8 @@ pub fn run(words: &[&str]) -> Outcome<()> {
     match words {
         [] => build(),
         ["--check"] => check(),
+        ["--screenshots"] => screenshots::retake(None),
+        ["--screenshots", "--binaries", folder] => screenshots::retake(Some(folder)),
         _ => Err(USAGE.to_owned()),
     }
 }

@@ -45,6 +45,7 @@ usage: cargo xtask <command>
   bench vmm|disk|net   a VMM's start and memory, its disk's requests, its NIC's frames, beside QEMU's
   fuzz [seconds]       fuzzes every decoder, 60 seconds a target by default; --short: 5 seconds, unoptimised
   docs                 the manual as a searchable site in target/docs/site, with mdBook; --check only checks its pages
+  docs --screenshots   retakes the pictures of the web console; --binaries DIR uses programs that are built already
   dist                 Debian packages, in target/dist or --out DIR; --binaries DIR packs programs that are built already,
                        --revision N numbers another build of the same version, --verify installs them on a minimal Debian 12 and 13";
 

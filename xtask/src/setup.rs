@@ -56,6 +56,8 @@ const TO_DEMONSTRATE: [Package; 5] = [
     ["zstd", "zstd", "zstd"],
 ];
 
+const CHROMIUM: Package = ["chromium", "chromium", "chromium"];
+const SEABIOS: Package = ["seabios", "", ""];
 const RESTIC: Package = ["restic", "restic", "restic"];
 const QEMU_UTILS: Package = ["qemu-utils", "qemu-img", "qemu-img"];
 
@@ -77,11 +79,11 @@ const TO_TEST_ALL: [Package; 14] = [
     RESTIC,
     ["rclone", "rclone", "rclone"],
     ["openssh-client", "openssh-clients", "openssh"],
-    ["chromium", "chromium", "chromium"],
+    CHROMIUM,
     ["lz4", "", ""],
     ["mmdebstrap", "", ""],
     ["ovmf", "", ""],
-    ["seabios", "", ""],
+    SEABIOS,
     ["mtools", "", ""],
     ["xorriso", "", ""],
     ["spin", "", ""],
@@ -110,6 +112,8 @@ pub enum Need {
     Tests,
     /// Also to run every test.
     AllTests,
+    /// To take screenshots of the web console, also without KVM.
+    Screenshots,
 }
 
 impl Need {
@@ -123,6 +127,7 @@ impl Need {
             Need::Emulation => [&TO_DEMONSTRATE[..], &TO_EMULATE].concat(),
             Need::Tests => [&TO_DEMONSTRATE[..], &TO_EMULATE, &TO_TEST].concat(),
             Need::AllTests => [&TO_DEMONSTRATE[..], &TO_EMULATE, &TO_TEST, &TO_TEST_ALL].concat(),
+            Need::Screenshots => [&TO_DEMONSTRATE[..], &TO_EMULATE, &[CHROMIUM, SEABIOS]].concat(),
         };
         if Capability::Node.missing().is_some() {
             packages.extend(NODE);

@@ -7,7 +7,7 @@ import { expect, type Page, test } from "@playwright/test";
 
 import { click, recordChanges, submit } from "../pages/steps";
 import { call, logIn } from "./session";
-import { failOnPageErrors, hostOf, picture, ping, terminal } from "./steps";
+import { failOnPageErrors, hostOf, ping, terminal } from "./steps";
 
 const { DROVER_IMAGE: imageFile = "", DROVER_IMAGE_URL: imageUrl = "" } = process.env;
 const SSH_KEY = `ssh-ed25519 AAAAC3NzaC1lZDI1NTE5AAAAI${"A".repeat(43)} ada`;
@@ -50,7 +50,6 @@ test("one form creates a running VM, even after a failed step", async ({ page })
   await click(page, "Upload one");
   await page.getByLabel("File").setInputFiles(imageFile);
   await page.getByLabel("Disk size").fill("64M");
-  await picture(page, "new-vm");
   await click(page, "Create");
   await expect(page.getByRole("alert")).toContainText(/key/);
   await expect
@@ -106,10 +105,8 @@ test("the VM is cloned although its tab is closed, and no snapshot stays", async
   await expect(ended.getByRole("row", { name: "clone shop as staging" })).toContainText("succeeded");
   await hostOf(page, "staging");
   await expectNone(page, "snapshots");
-  await page.setViewportSize({ width: 1100, height: 560 });
   await follow(page, "Storage");
   await expect(page.getByRole("rowheader")).toHaveText(["shop-root", "staging-shop-root"]);
-  await picture(page, "storage");
 });
 
 test("an image is imported from a URL, and deleted", async ({ page }) => {
@@ -159,7 +156,6 @@ test("the policy is changed, and a backup is downloaded", async ({ page }) => {
   await submit(page, "Save");
   await expect(page.getByRole("region", { name: "Policy" })).toContainText("tolerate2");
   await expect(page.getByRole("region", { name: "Certificates" })).toContainText("Host host1");
-  await picture(page, "cluster");
   const [download] = await Promise.all([page.waitForEvent("download"), click(page, "Download a backup")]);
   expect(download.suggestedFilename()).toMatch(/^drover-.*\.backup$/);
   expect(statSync(await download.path()).size).toBeGreaterThan(1000);

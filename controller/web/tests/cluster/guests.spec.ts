@@ -1,10 +1,9 @@
-// Common workflows with real guests, on a new development cluster. Each test builds on the previous
-// one. With DROVER_SCREENSHOTS=1 they write the pictures of docs/guides/web.md.
+// Common workflows with real guests, on a new development cluster. Each test builds on the previous one.
 
 import { expect, type Page, test } from "@playwright/test";
 
 import { call, logIn, password } from "./session";
-import { failOnPageErrors, hostOf, picture, ping, terminal } from "./steps";
+import { failOnPageErrors, hostOf, ping, terminal } from "./steps";
 
 /** Command line that keeps the probe guest's load low. */
 const CMDLINE = "own=4M rate=200 hz=100";
@@ -47,7 +46,6 @@ test("input during a migration is answered once and in order", async ({ page, co
   const target = (await hostOf(typist, "shop")) === "host2" ? "host3" : "host2";
   await page.goto("/vms/shop/migrate");
   await expect(page.getByText(/s blackout/)).toHaveCount(2);
-  await picture(page, "migrate");
 
   const typed: string[] = [];
   const typeNext = async () => {
@@ -71,7 +69,6 @@ test("input during a migration is answered once and in order", async ({ page, co
   expect(output.match(/probe up /g)).toHaveLength(1);
   expect(output).not.toMatch(/LOST|BACK|unknown command/);
   expect(await hostOf(page, "shop")).toBe(target);
-  await picture(page, "migration");
 });
 
 test("a host is drained until it is safe to reboot, and gets its VM back", async ({ page }) => {
@@ -83,13 +80,11 @@ test("a host is drained until it is safe to reboot, and gets its VM back", async
   await page.getByRole("button", { name: `Drain ${host}` }).click();
   await expect(page.getByRole("heading", { name: `${host} is empty: safe to reboot` })).toBeVisible();
   expect(await hostOf(page, "shop")).not.toBe(host);
-  await picture(page, "maintenance");
 
   await page.getByRole("link", { name: "Overview" }).click();
   await expect(page.getByRole("region", { name: "Controllers" })).toContainText("leader");
   await expect(page.getByRole("region", { name: "Hosts" })).toContainText(host);
   await expect(page.getByRole("row", { name: /^host\d.*%/ })).toHaveCount(3);
-  await picture(page, "overview");
   await page.goBack();
   await page.getByRole("button", { name: "Restore and migrate VMs back" }).click();
   await expect(page.getByRole("button", { name: `Drain ${host}` })).toBeVisible();

@@ -1,5 +1,5 @@
 // Debian's graphical installer on a VM's screen. chaos-tests/firmware/test_installer.py starts the VM, and checks the
-// hostname that the installer has received. With DROVER_SCREENSHOTS=1 this writes the picture of the screen for the docs.
+// hostname that the installer has received.
 
 import { expect as expectSoon, type Locator, test } from "@playwright/test";
 
@@ -81,7 +81,6 @@ test("the installer takes keys and clicks before and after a migration", async (
   expectSoon(await read()).toMatchObject({ state: "running", placement: { host: to } });
 
   await type(after, await textWidth(canvas));
-  if (process.env.DROVER_SCREENSHOTS) await page.screenshot({ path: "../../docs/images/screen.png" });
   await clickContinue(canvas);
   await expect.poll(showsField, "the installer leaves the question").toBe(false);
   expect(reconnections).toBe(0);

@@ -19,10 +19,6 @@ export function failOnPageErrors(): void {
   test.afterEach(() => expect(complaints.splice(0)).toEqual([]));
 }
 
-export async function picture(page: Page, name: string): Promise<void> {
-  if (process.env.DROVER_SCREENSHOTS) await page.screenshot({ path: `../../docs/images/${name}.png` });
-}
-
 /** Waits until the VM is running and not migrating, and returns its host. */
 export async function hostOf(page: Page, name: string): Promise<string> {
   const read = () => call<Vm>(page, `GET /vms/${name}`);
