@@ -132,7 +132,8 @@ pub fn due<'a>(
     // Each round begins one suite later, so that the shares change.
     order.rotate_left(commits * (suites.len() + 1) / ROUND_RUNS % suites.len().max(1));
     for share in order.chunks_mut(suites.len().div_ceil(ROUND_RUNS).max(1)) {
-        share.sort_by_key(|suite| Packing::of(suite));
+        // The end of a share may not fit into its run. The first suite keeps its place, so that none is always at the end.
+        share[1..].sort_by_key(|suite| Packing::of(suite));
     }
     order.sort_by_cached_key(|suite| {
         let Some(history) = histories.get(suite.name).filter(|history| history.turn_s > 0) else {

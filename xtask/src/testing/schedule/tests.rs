@@ -20,7 +20,7 @@ const MEASURED: &[(&str, &[u64])] = &[
     ("backup-linux", &[194]),
     // The mean of its many short jobs.
     ("backup-stores", &[5; 55]),
-    ("ceph-disks", &[227]),
+    ("ceph-disks", &[297]),
     ("ceph-foreign", &[152]),
     ("ceph-gate", &[344]),
     ("ceph-hosts", &[352]),
@@ -51,6 +51,8 @@ const MEASURED: &[(&str, &[u64])] = &[
         "firewall-kernel",
         &[
             11, 9, 8, 14, 15, 13, 29, 13, 11, 12, 11, 11, 11, 11, 12, 11, 11, 11, 23, 14, 11,
+            // The approximate mean of the other tests.
+            12, 12, 12, 12, 12, 12, 12, 12,
         ],
     ),
     // With its dependencies cached, clippy needs 441 s of a core. Beside the unit tests it gets two thirds of one.
