@@ -352,14 +352,18 @@ impl Vm {
     }
 
     fn park_absent_vcpus(&self) {
+        self.gate.set_absent(&self.cells[self.accepted_vcpus()..]);
+    }
+
+    /// The number of vCPUs that may run. The others are absent.
+    fn accepted_vcpus(&self) -> usize {
         let accepted = self
             .devices
             .acpi
             .registers()
             .vcpus()
             .map_or(u32::MAX, VcpuHotplug::accepted);
-        let first = self.cells.partition_point(|cell| cell.id < accepted);
-        self.gate.set_absent(&self.cells[first..]);
+        self.cells.partition_point(|cell| cell.id < accepted)
     }
 
     /// The number of the guest's vCPUs, if it can get more.
@@ -416,7 +420,7 @@ impl Vm {
         self.devices.manager.announce();
     }
 
-    /// Waits, for a limited time, until a vCPU executes after [`Vm::resume`].
+    /// Waits, for a limited time, until all present vCPUs execute after [`Vm::resume`].
     pub fn await_running(&self) {
         self.gate.await_running();
     }
@@ -426,7 +430,7 @@ impl Vm {
         if !self.caps.kvmclock_ctrl {
             return;
         }
-        for cell in &self.cells {
+        for cell in &self.cells[..self.accepted_vcpus()] {
             // Fails if the guest does not use kvmclock: then it needs no notification.
             let _ = cell.fd().kvmclock_ctrl();
         }

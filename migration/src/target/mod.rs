@@ -8,7 +8,7 @@
 //! | `last_pages` | the end of `pause` | the final set was complete at the target | both |
 //! | `state` | the final set was complete at the target | the state is restored: Ready | target |
 //! | `commit` | Ready | the grant for the new epoch arrived | the target's VMM |
-//! | `resume` | that grant | the vCPUs run | the target's VMM |
+//! | `resume` | that grant | the last vCPU runs | the target's VMM |
 //!
 //! `last_pages` contains a whole round trip although the pages travel one way, so the sum may be too large by one
 //! latency and is never too small.

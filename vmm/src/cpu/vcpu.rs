@@ -28,6 +28,7 @@
 //! change of the throttle end that wait, so neither a pause nor a release waits for an idle vCPU.
 //!
 //! A vCPU that the guest has not [accepted](crate::devices::vcpu_hotplug) stays parked, whatever interrupts it is sent.
+//! Its thread is neither kicked nor woken, so it adds nothing to a pause or a resume.
 
 use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
 use std::sync::{Arc, Condvar, Mutex, MutexGuard, OnceLock};
@@ -36,7 +37,7 @@ use std::time::{Duration, Instant};
 use drover_proto::{ApiError, Code};
 use kvm_bindings::kvm_cpuid_entry2;
 use kvm_ioctls::{VcpuExit, VcpuFd};
-use tracing::{error, info};
+use tracing::{error, info, warn};
 use vm_memory::{Bytes, GuestAddress};
 use vmm_sys_util::eventfd::EventFd;
 
@@ -49,6 +50,8 @@ use crate::sys::time::boottime_ns;
 
 /// Interval at which [`Gate::stop`] repeats its kick. One kick is enough; this is only a safety net.
 const KICK_AGAIN: Duration = Duration::from_millis(20);
+/// Time limit of [`Gate::await_running`]. Its callers delay lease renewals while they wait.
+const START_TIMEOUT: Duration = Duration::from_millis(500);
 /// Bytes of code logged when the guest cannot continue (the longest instruction has 15).
 const CODE_BYTES: usize = 16;
 
@@ -99,9 +102,33 @@ struct State {
     wanted: bool,
     quit: bool,
     running: u32,
+    /// Number of vCPUs, including absent ones. Set when the gate opens.
+    vcpus: usize,
+    /// Number of vCPUs that have reached `KVM_RUN` since the gate opened for a VM at rest.
+    started: usize,
     end: Option<GuestEnd>,
     /// The vCPUs that must not run, sorted. They have the highest IDs.
     absent: Vec<Arc<VcpuCell>>,
+}
+
+impl State {
+    fn is_present(&self, cell: &VcpuCell) -> bool {
+        self.absent.first().is_none_or(|first| cell.id < first.id)
+    }
+
+    /// Number of vCPUs that should run, but have not reached `KVM_RUN` yet.
+    fn starting(&self) -> usize {
+        if !self.wanted || self.end.is_some() {
+            return 0;
+        }
+        self.vcpus.saturating_sub(self.absent.len() + self.started)
+    }
+
+    fn kick_present(&self, cells: &[Arc<VcpuCell>]) {
+        for cell in cells.iter().filter(|cell| self.is_present(cell)) {
+            cell.kick();
+        }
+    }
 }
 
 /// Controls when vCPU threads may run.
@@ -109,6 +136,8 @@ struct State {
 pub struct Gate {
     state: Mutex<State>,
     changed: Condvar,
+    /// The threads of absent vCPUs wait here instead of at `changed`.
+    added: Condvar,
     deadline_ns: AtomicU64,
     throttle_percent: AtomicU32,
     ended: EventFd,
@@ -120,6 +149,7 @@ impl Gate {
         Self {
             state: Mutex::default(),
             changed: Condvar::new(),
+            added: Condvar::new(),
             deadline_ns: AtomicU64::new(0),
             throttle_percent: AtomicU32::new(0),
             ended,
@@ -135,17 +165,27 @@ impl Gate {
         let mut state = self.state();
         if self.deadline_ns.swap(deadline_ns, Ordering::SeqCst) > deadline_ns {
             // Those inside the guest have armed their timers for the later deadline.
-            for cell in cells {
-                cell.kick();
-            }
+            state.kick_present(cells);
         }
+        if state.running == 0 {
+            state.started = 0;
+        }
+        state.vcpus = cells.len();
         state.wanted = true;
+        // So that the woken threads do not find the lock taken.
+        drop(state);
         self.changed.notify_all();
     }
 
     /// Keeps `cells`, the VM's last vCPUs, out of the guest. Call it before the guest boots or continues here.
     pub fn set_absent(&self, cells: &[Arc<VcpuCell>]) {
-        self.state().absent = cells.to_vec();
+        let mut state = self.state();
+        if state.absent.len() != cells.len() {
+            // Some threads have to change their condition variable.
+            self.changed.notify_all();
+            self.added.notify_all();
+        }
+        state.absent = cells.to_vec();
     }
 
     /// Lets the absent vCPUs with IDs below `count` wait for INIT in the guest.
@@ -156,7 +196,7 @@ impl Gate {
             super::state::await_init(&cell.fd())?;
         }
         if added > 0 {
-            self.changed.notify_all();
+            self.added.notify_all();
         }
         Ok(())
     }
@@ -168,9 +208,7 @@ impl Gate {
         // vCPUs that are idle between two slices are outside the guest, and need no kick.
         self.changed.notify_all();
         while state.running > 0 {
-            for cell in cells {
-                cell.kick();
-            }
+            state.kick_present(cells);
             let waited = self.changed.wait_timeout(state, KICK_AGAIN);
             state = waited.expect("no holder of the gate's lock panics").0;
         }
@@ -182,9 +220,7 @@ impl Gate {
         let state = self.state();
         let percent = percent.min(PERCENT_MAX);
         if self.throttle_percent.swap(percent, Ordering::SeqCst) != percent {
-            for cell in cells {
-                cell.kick();
-            }
+            state.kick_present(cells);
             self.changed.notify_all();
         }
         drop(state);
@@ -200,6 +236,7 @@ impl Gate {
         self.stop(cells);
         self.state().quit = true;
         self.changed.notify_all();
+        self.added.notify_all();
     }
 
     /// How the guest ended, if it has.
@@ -212,32 +249,32 @@ impl Gate {
         self.state().end.take_if(|end| end.is_reset());
     }
 
-    /// Waits until this vCPU may run. False: its thread has to end.
-    fn enter(&self, cell: &VcpuCell, timer: &mut raw::DeadlineTimer) -> bool {
+    /// Waits until this vCPU may run. False: its thread has to end. [`Gate::admit`] follows: it arms the timer without
+    /// the lock, and then checks again.
+    fn enter(&self, cell: &VcpuCell) -> bool {
         let mut state = self.state();
         loop {
             if state.quit {
                 return false;
             }
-            let is_present = state.absent.first().is_none_or(|first| cell.id < first.id);
-            if is_present && state.wanted && state.end.is_none() {
-                // Under the lock, so that a `stop` comes either completely before, and is seen, or completely after,
-                // and kicks.
-                self.prepare(cell, timer, u64::MAX);
-                if !self.expired() {
-                    break;
-                }
+            let is_present = state.is_present(cell);
+            if is_present && state.wanted && state.end.is_none() && !self.expired() {
+                break;
             }
-            state = self
-                .changed
-                .wait(state)
-                .expect("no holder of the gate's lock panics");
+            let event = if is_present { &self.changed } else { &self.added };
+            state = event.wait(state).expect("no holder of the gate's lock panics");
         }
         state.running += 1;
-        if state.running == 1 {
+        true
+    }
+
+    /// Counts a vCPU that is about to call `KVM_RUN` for the first time since it entered.
+    fn note_started(&self) {
+        let mut state = self.state();
+        state.started += 1;
+        if state.starting() == 0 {
             self.changed.notify_all();
         }
-        true
     }
 
     /// Prepares an entry that ends at the deadline, or at the end of the slice at `until`. In this order: an event
@@ -289,12 +326,24 @@ impl Gate {
         }
     }
 
-    /// Waits, for a limited time, until a vCPU has passed the gate: to measure how long a resume takes.
+    /// Waits until the last present vCPU runs, to measure how long a resume takes. Gives up when the guest ends, at the
+    /// deadline, or after half a second.
     pub fn await_running(&self) {
+        let lease_ns = self
+            .deadline_ns
+            .load(Ordering::SeqCst)
+            .saturating_sub(boottime_ns());
+        let limit = START_TIMEOUT.min(Duration::from_nanos(lease_ns));
         let waited = self
             .changed
-            .wait_timeout_while(self.state(), KICK_AGAIN, |state| state.running == 0);
-        drop(waited.expect("no holder of the gate's lock panics"));
+            .wait_timeout_while(self.state(), limit, |state| state.starting() > 0);
+        let late = waited.expect("no holder of the gate's lock panics").0.starting();
+        if late > 0 {
+            warn!(
+                late,
+                "some vCPUs do not run yet, so their pause is longer than reported"
+            );
+        }
     }
 
     fn leave(&self, end: Option<GuestEnd>) {
@@ -319,9 +368,7 @@ impl Gate {
         self.conclude(&mut state, GuestEnd::Failed(fault));
         self.changed.notify_all();
         while state.running > 0 && Instant::now() < until {
-            for cell in cells {
-                cell.kick();
-            }
+            state.kick_present(cells);
             let waited = self.changed.wait_timeout(state, KICK_AGAIN);
             state = waited.expect("no holder of the gate's lock panics").0;
         }
@@ -378,7 +425,7 @@ pub fn run(context: &Context) {
         }
     };
     sandbox::apply_seccomp(Thread::Vcpu);
-    while context.gate.enter(&context.cell, &mut timer) {
+    while context.gate.enter(&context.cell) {
         let end = execute(context, &mut timer);
         if end.is_some() {
             context.devices.finish();
@@ -400,6 +447,7 @@ fn execute(context: &Context, timer: &mut raw::DeadlineTimer) -> Option<GuestEnd
     if !gate.admit(cell, timer, &mut schedule) {
         return None;
     }
+    gate.note_started();
     loop {
         let exit = match fd.run() {
             Ok(exit) => exit,
@@ -688,5 +736,40 @@ mod raw {
     pub fn suberror(fd: &mut VcpuFd) -> u32 {
         // SAFETY: the exit's reason says that this member of the union is the one that was filled in.
         unsafe { fd.get_kvm_run().__bindgen_anon_1.internal.suberror }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// An open gate of three vCPUs without threads.
+    fn opened() -> Gate {
+        let gate = Gate::new(EventFd::new(libc::EFD_NONBLOCK).unwrap());
+        gate.open(u64::MAX, &[]);
+        gate.state().vcpus = 3;
+        gate
+    }
+
+    #[test]
+    fn a_resume_lasts_until_the_last_vcpu_has_started() {
+        let gate = opened();
+        for left in [2, 1, 0] {
+            gate.note_started();
+            assert_eq!(gate.state().starting(), left);
+        }
+        gate.stop(&[]);
+        gate.open(u64::MAX, &[]);
+        assert_eq!(gate.state().started, 0, "the next resume counts again");
+    }
+
+    #[test]
+    fn the_wait_for_a_vcpu_that_cannot_run_ends() {
+        let gate = opened();
+        gate.note_started();
+        gate.await_running();
+        assert_eq!(gate.state().starting(), 2);
+        gate.fail(ApiError::new(Code::Internal, "no timer"), &[], Duration::ZERO);
+        assert_eq!(gate.state().starting(), 0);
     }
 }
