@@ -43,6 +43,9 @@ pub mod feature {
     /// Some page streams are a reserve, so the target reports only those that have carried pages. Offered only by a source
     /// that has a reserve.
     pub const RESERVE_STREAMS: u32 = 1 << 18;
+    /// The guest's CPU is described before the first round and the pause, and the state leaves out what was described.
+    /// Offered only for a VM that can do so.
+    pub const CPU_DESCRIPTION: u32 = 1 << 19;
     /// All features of this build for transferring memory and state.
     pub const ALL: u32 = LATE_PAGES | ALL_POST_COPY | PAGE_LISTS | ENCODED | EARLY_STATE | OVERLAPPING_ROUNDS;
     /// Pages may come compressed with LZ4.
@@ -199,7 +202,8 @@ pub fn check(hello: &Hello, expected: &Expected) -> Result<Negotiated, ApiError>
         Ok(()) if !expected.local => feature::ALL,
         _ => feature::ALL & !feature::ALL_POST_COPY,
     };
-    let features = hello.features & (known | feature::CHANGED_BLOCKS | feature::RESERVE_STREAMS);
+    let of_some_sources = feature::CHANGED_BLOCKS | feature::RESERVE_STREAMS | feature::CPU_DESCRIPTION;
+    let features = hello.features & (known | of_some_sources);
     if version < VERSION_STREAMS || hello.streams == 0 || hello.local {
         return Ok(Negotiated {
             version,
@@ -416,7 +420,10 @@ mod tests {
             version: 2,
             streams: STREAMS_MAX,
             plaintext: false,
-            features: feature::ALL | feature::CHANGED_BLOCKS | feature::RESERVE_STREAMS,
+            features: feature::ALL
+                | feature::CHANGED_BLOCKS
+                | feature::RESERVE_STREAMS
+                | feature::CPU_DESCRIPTION,
             local: false,
         };
         assert_eq!(check(&hello(), &expected()), Ok(agreed));

@@ -6,6 +6,8 @@
 //!  Hello ────────────────────────────────────────────▶ checks it against what it was started for
 //!        ◀──────────────────────────────────────────── HelloAck | Refusal
 //!  opens the page streams ───────────────────────────▶ accepts those that present its token
+//!  CpuDescription ───────────────────────────────────▶ checks the CPU, prepares the vCPUs
+//!        ◀──────────────────────────────────────────── CpuDescription | Refusal
 //!  starts the dirty log
 //!  ┌ Pages*, Zeros*, RoundEnd ───────────────────────▶ writes them, compares the counts
 //!  │     ◀──────────────────────────────────────────── RoundAck

@@ -73,6 +73,15 @@ pub trait SourceVm: Sync {
     fn costs(&self) -> Costs {
         Costs::default()
     }
+    /// The costs if [`SourceVm::describe_cpu`] is called; `None`: the VM does not support that.
+    fn costs_with_described_cpu(&self) -> Option<Costs> {
+        None
+    }
+    /// The part of the vCPUs' state that does not change while the guest runs, for [`TargetVm::prepare_cpu`]. After this
+    /// call [`SourceVm::save`] may leave that part out. Called once, before the pause, and never if the target is too old.
+    fn describe_cpu(&self) -> Result<Vec<u8>, ApiError> {
+        Err(ApiError::new(Code::Internal, "this VM cannot describe its CPU"))
+    }
     /// Keeps each vCPU out of the guest for `percent` of its time, 0 to 99, starting within milliseconds; 0 ends the
     /// throttle immediately. The engine sends 0 whenever pre-copy ends, including at the pause. A VM without support
     /// ignores it.
@@ -143,6 +152,15 @@ pub trait TargetVm: Sync {
     fn apply_changed_blocks(&self, update: &[u8]) -> Result<(), ApiError> {
         let _ = update;
         Ok(())
+    }
+    /// Applies the result of [`SourceVm::describe_cpu`], or refuses that CPU. Called at most once, before the VM is
+    /// restored. Must not write to memory.
+    fn prepare_cpu(&self, description: &[u8]) -> Result<(), ApiError> {
+        let _ = description;
+        Err(ApiError::new(
+            Code::Internal,
+            "this VM cannot use a description of its CPU",
+        ))
     }
     /// Decodes and restores an encoded `VmSave`; refuses unknown or unsupported state. The source saved the state
     /// between `after` and `before`.

@@ -231,6 +231,14 @@ pub struct ChangedBlocks {
     pub wants_answer: bool,
 }
 
+/// The part of the vCPUs' state that does not change while the guest runs.
+#[derive(Clone, PartialEq, Eq, prost::Message)]
+pub struct CpuDescription {
+    /// See [`crate::vm::SourceVm::describe_cpu`]. Empty in the target's answer.
+    #[prost(bytes = "vec", tag = "1")]
+    pub description: Vec<u8>,
+}
+
 /// Keeps TCP's congestion window of the control channel open, so that the state needs no slow start in the blackout.
 #[derive(Clone, PartialEq, Eq, prost::Message)]
 pub struct Padding {
@@ -359,6 +367,8 @@ pub enum Message {
     ChangedBlocks(ChangedBlocks),
     /// Source: padding, which the target ignores.
     Padding(Padding),
+    /// Source: the guest's CPU. Target: it has prepared its vCPUs.
+    CpuDescription(CpuDescription),
 }
 
 impl Message {
@@ -383,6 +393,7 @@ impl Message {
             Self::Disk(_) => Kind::Disk,
             Self::ChangedBlocks(_) => Kind::ChangedBlocks,
             Self::Padding(_) => Kind::Padding,
+            Self::CpuDescription(_) => Kind::CpuDescription,
         }
     }
 
@@ -406,6 +417,7 @@ impl Message {
             Kind::Disk => DiskMessage::decode(payload).map(Self::Disk),
             Kind::ChangedBlocks => ChangedBlocks::decode(payload).map(Self::ChangedBlocks),
             Kind::Padding => Padding::decode(payload).map(Self::Padding),
+            Kind::CpuDescription => CpuDescription::decode(payload).map(Self::CpuDescription),
             Kind::Pages
             | Kind::PagesWithoutCrc
             | Kind::PageList

@@ -34,8 +34,9 @@ pub use disks::{DiskBody, DiskFlush, DiskMessage, DiskOffer, Extent, Extents, Of
 pub use encoded::{CompressedPages, Deltas};
 pub(crate) use messages::truncated;
 pub use messages::{
-    Cancel, ChangedBlocks, Complete, Hello, HelloAck, Join, MISSING_BYTES_MAX, MemoryRegion, Message,
-    Missing, Padding, PageAnswer, PageRequest, Ready, Refusal, RoundAck, RoundEnd, StateFrame, StreamEnd,
+    Cancel, ChangedBlocks, Complete, CpuDescription, Hello, HelloAck, Join, MISSING_BYTES_MAX, MemoryRegion,
+    Message, Missing, Padding, PageAnswer, PageRequest, Ready, Refusal, RoundAck, RoundEnd, StateFrame,
+    StreamEnd,
 };
 pub use page_list::{ContentCheck, PageList};
 pub use pages::{Pages, Runs, Zeros};
@@ -56,6 +57,8 @@ pub const MESSAGE_BYTES_MAX: usize = 16 * 1024;
 pub const STATE_BYTES_MAX: usize = 16 * 1024 * 1024;
 /// Maximum payload of a `ChangedBlocks` frame, in bytes. The update for one disk needs at most 25 MiB.
 const CHANGED_BLOCKS_BYTES_MAX: usize = 26 << 20;
+/// Maximum payload of a `CpuDescription` frame, in bytes: 128 vCPUs with the most CPUID leaves that KVM allows.
+pub const CPU_DESCRIPTION_BYTES_MAX: usize = 2 << 20;
 /// Maximum number of memory regions in a `Hello`.
 pub const REGIONS_MAX: usize = 64;
 
@@ -112,10 +115,12 @@ pub enum Kind {
     ChangedBlocks = 40,
     /// Source: padding. Only if the target supports the `EARLY_STATE` feature.
     Padding = 60,
+    /// Source: the guest's CPU, only if the target supports that. Target: the answer.
+    CpuDescription = 61,
 }
 
 impl Kind {
-    const ALL: [Self; 24] = [
+    const ALL: [Self; 25] = [
         Self::Hello,
         Self::HelloAck,
         Self::Pages,
@@ -140,6 +145,7 @@ impl Kind {
         Self::Disk,
         Self::ChangedBlocks,
         Self::Padding,
+        Self::CpuDescription,
     ];
 
     fn from_wire(byte: u8) -> Option<Self> {
@@ -155,6 +161,7 @@ impl Kind {
             Self::Zeros => pages::ZEROS_PAYLOAD_MAX,
             Self::State => STATE_BYTES_MAX,
             Self::ChangedBlocks => CHANGED_BLOCKS_BYTES_MAX,
+            Self::CpuDescription => CPU_DESCRIPTION_BYTES_MAX,
             _ => MESSAGE_BYTES_MAX,
         }
     }
@@ -321,6 +328,7 @@ pub fn encode(message: &Message, sequence: u64, out: &mut Vec<u8>) -> Result<(),
         Message::Disk(body) => body.encode(out).expect(full),
         Message::ChangedBlocks(body) => body.encode(out).expect(full),
         Message::Padding(body) => body.encode(out).expect(full),
+        Message::CpuDescription(body) => body.encode(out).expect(full),
     }
     seal(out, message.kind(), sequence)
 }

@@ -42,7 +42,7 @@ use sender_pool::SenderPool;
 use stream_stats::AllStreamStats;
 use stream_tuner::StreamTuner;
 
-use crate::codec::{Frame, Hello, Join, Message, bad_frame};
+use crate::codec::{CpuDescription, Frame, Hello, Join, Message, bad_frame};
 use crate::control::Control;
 use crate::convergence::{Costs, Intent};
 use crate::handshake::{self, VERSIONS, feature};
@@ -125,6 +125,10 @@ fn run_with<S: Stream>(
     if vm.sends_changed_blocks() {
         config.hello.features |= feature::CHANGED_BLOCKS;
     }
+    let described_costs = vm.costs_with_described_cpu();
+    if described_costs.is_some() {
+        config.hello.features |= feature::CPU_DESCRIPTION;
+    }
     pause_point("source.before_connect");
     let stream = match dial.one(ConnectionKind::Control) {
         Ok(stream) => stream,
@@ -163,7 +167,7 @@ fn run_with<S: Stream>(
             sender: PageSender::for_control_channel(stream, stream_stats.get(0)),
             dial: &mut dial,
             plaintext: config.hello.plaintext,
-            compression: params.options.compression,
+            options: params.options,
             control,
             scope,
             pool: &pool,
@@ -181,6 +185,8 @@ fn run_with<S: Stream>(
             logging: false,
             throttled: false,
             changed_blocks: ChangedBlocksSender::default(),
+            described_costs,
+            must_describe_cpu: false,
         };
         let outcome = driver.drive(SourceProtocol::new(config).with_own_state_time(costs.state));
         if driver.logging && matches!(outcome, Outcome::FailedRunning(_)) {
@@ -256,7 +262,7 @@ struct Driver<'scope, 'env, S, D> {
     sender: PageSender<'env, S>,
     dial: &'env mut D,
     plaintext: bool,
-    compression: i32,
+    options: MigrationOptions,
     control: &'env Control,
     scope: &'scope Scope<'scope, 'env>,
     pool: &'env SenderPool<'env>,
@@ -275,6 +281,10 @@ struct Driver<'scope, 'env, S, D> {
     logging: bool,
     throttled: bool,
     changed_blocks: ChangedBlocksSender,
+    /// See [`SourceVm::costs_with_described_cpu`].
+    described_costs: Option<Costs>,
+    /// Whether the target has agreed to a description of the guest's CPU, and has not got it yet.
+    must_describe_cpu: bool,
 }
 
 impl<'env, S: Stream + 'env, D: Dial<S>> Driver<'_, 'env, S, D> {
@@ -300,6 +310,12 @@ impl<'env, S: Stream + 'env, D: Dial<S>> Driver<'_, 'env, S, D> {
                 if matches!(event, Event::DirtyFetched(_)) && self.vm.disks_are_behind() {
                     protocol.forget_flush();
                 }
+                if let (Event::Received(Message::HelloAck(ack)), Some(costs)) = (&event, self.described_costs)
+                    && ack.features & feature::CPU_DESCRIPTION != 0
+                {
+                    self.must_describe_cpu = true;
+                    protocol.set_costs(costs, &self.options);
+                }
                 protocol.set_bandwidth(self.control.bandwidth());
                 actions = protocol.handle(self.origin.elapsed(), event).into();
             }
@@ -307,6 +323,13 @@ impl<'env, S: Stream + 'env, D: Dial<S>> Driver<'_, 'env, S, D> {
     }
 
     fn execute(&mut self, action: Action) -> Option<Event> {
+        // An upgrade has no dirty log, and begins by reporting its switchover.
+        if matches!(action, Action::StartLog | Action::Report(_))
+            && std::mem::take(&mut self.must_describe_cpu)
+            && let Some(failure) = self.describe_cpu()
+        {
+            return Some(failure);
+        }
         let stream = &mut self.sender.stream;
         if let Err(error) = self.changed_blocks.send_before(&action, self.vm, stream) {
             return Some(self.on_stream_error(error));
@@ -327,7 +350,7 @@ impl<'env, S: Stream + 'env, D: Dial<S>> Driver<'_, 'env, S, D> {
             _ if self.control.is_cancelled() => return Some(Event::Cancelled),
             Action::Receive => return Some(self.receive().unwrap_or_else(Event::from)),
             Action::Encode { features, streams } => {
-                let compression_mode = encoder::compression_mode(self.compression);
+                let compression_mode = encoder::compression_mode(self.options.compression);
                 self.pool.set_encoder(Encoder::new(
                     compression_mode,
                     features,
@@ -393,6 +416,22 @@ impl<'env, S: Stream + 'env, D: Dial<S>> Driver<'_, 'env, S, D> {
             }
         }
         None
+    }
+
+    /// Describes the guest's CPU, and waits until the target has prepared its vCPUs, so that this is no part of the
+    /// blackout. Returns an event only for a failure.
+    fn describe_cpu(&mut self) -> Option<Event> {
+        let message = match self.vm.describe_cpu() {
+            Ok(description) => Message::CpuDescription(CpuDescription { description }),
+            Err(fault) => return Some(self.on_vm_failure(fault)),
+        };
+        if let Err(error) = self.sender.stream.send(&message) {
+            return Some(self.on_stream_error(error));
+        }
+        match self.receive().unwrap_or_else(Event::from) {
+            Event::Received(Message::CpuDescription(_)) => None,
+            failure => Some(failure),
+        }
     }
 
     fn execute_vm_action(&mut self, action: Action) -> Result<Event, ApiError> {

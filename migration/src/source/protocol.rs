@@ -52,12 +52,12 @@ mod state_transfer;
 
 use std::time::Duration;
 
-use drover_proto::v1::MigrationPhase;
+use drover_proto::v1::{MigrationOptions, MigrationPhase};
 use drover_proto::{ApiError, Code};
 
 use crate::bandwidth;
 use crate::codec::{HelloAck, Message, PageAnswer, Ready, RoundEnd, bad_frame};
-use crate::convergence::{self, Decision, FLUSHES_MAX, Flush, Sample, Trend};
+use crate::convergence::{self, Costs, Decision, FLUSHES_MAX, Flush, Sample, Trend};
 use crate::handshake::{self, Negotiated, feature};
 use crate::meter::Meter;
 use crate::pages::{PAGE_SIZE, PageSet, Run};
@@ -221,6 +221,12 @@ impl SourceProtocol {
     pub fn with_own_state_time(mut self, time: Duration) -> Self {
         self.own_state_time = time;
         self
+    }
+
+    /// Replaces the VM's own estimate of the costs. Called before the `HelloAck` is handled.
+    pub(super) fn set_costs(&mut self, own: Costs, options: &MigrationOptions) {
+        self.own_state_time = own.state;
+        self.config.costs = own.with_measured_times(options);
     }
 
     /// Requests a switch to post-copy at the next batch. Ignored unless post-copy is allowed and the target supports it.

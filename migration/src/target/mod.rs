@@ -221,7 +221,7 @@ where
             }
             let event = match self.control_channel.receive(&mut buffer) {
                 Ok((frame, bytes)) => match self.wait_for_round(&frame) {
-                    Ok(()) => match self.apply_changed_blocks(&frame) {
+                    Ok(()) => match self.apply_to_vm(&frame) {
                         Ok(()) => Event::Received(frame, bytes),
                         Err(fault) => Event::VmFailed(fault),
                     },
@@ -251,15 +251,20 @@ where
         None
     }
 
-    /// Applies a `ChangedBlocks` frame to the VM, if the protocol currently accepts such frames.
-    fn apply_changed_blocks(&self, frame: &Frame<'_>) -> Result<(), ApiError> {
-        let Frame::Message(Message::ChangedBlocks(blocks)) = frame else {
+    /// Applies a `ChangedBlocks` or `CpuDescription` frame to the VM, if the protocol currently accepts such frames.
+    fn apply_to_vm(&self, frame: &Frame<'_>) -> Result<(), ApiError> {
+        let Frame::Message(message) = frame else {
             return Ok(());
         };
-        if !self.streams.protocol().accepts_changed_blocks() {
-            return Ok(());
+        match message {
+            Message::ChangedBlocks(blocks) if self.streams.protocol().accepts_changed_blocks() => {
+                self.streams.vm().apply_changed_blocks(&blocks.update)
+            }
+            Message::CpuDescription(cpu) if self.streams.protocol().accepts_cpu_description() => {
+                self.streams.vm().prepare_cpu(&cpu.description)
+            }
+            _ => Ok(()),
         }
-        self.streams.vm().apply_changed_blocks(&blocks.update)
     }
 
     /// Waits until all pages of a round are written, before the protocol learns that the round has ended.

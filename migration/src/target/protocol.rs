@@ -29,8 +29,8 @@ use drover_proto::v1::{Blackout, EncodingReceipt, MigrationPhase, PostCopyReceip
 use drover_proto::{ApiError, Code};
 
 use crate::codec::{
-    ChangedBlocks, Complete, Frame, HelloAck, Message, PageRequest, Ready, Refusal, RoundAck, RoundEnd,
-    StateFrame, bad_frame, truncated,
+    ChangedBlocks, Complete, CpuDescription, Frame, HelloAck, Message, PageRequest, Ready, Refusal, RoundAck,
+    RoundEnd, StateFrame, bad_frame, truncated,
 };
 use crate::convergence::{self, THROTTLE_MAX};
 use crate::digest::{Totals, digest};
@@ -77,6 +77,8 @@ pub struct TargetProtocol {
     total_pages: u64,
     state: State,
     negotiated: Negotiated,
+    /// Whether the source has agreed to describe the guest's CPU, and has not done so yet.
+    awaits_cpu_description: bool,
     /// Bit mask of the page streams that have ended their part of the round.
     streams_ended: u32,
     /// Bit mask of the page streams that have carried pages.
@@ -117,6 +119,7 @@ impl TargetProtocol {
             expected,
             state: State::Waiting,
             negotiated: Negotiated::default(),
+            awaits_cpu_description: false,
             streams_ended: 0,
             streams_used: 0,
             covered: Coverage::new(total_pages),
@@ -214,6 +217,7 @@ impl TargetProtocol {
             (State::Waiting, Frame::Message(Message::Hello(hello))) => {
                 self.negotiated = handshake::check(&hello, &self.expected)?;
                 self.negotiated.features &= !self.link.refused_features();
+                self.awaits_cpu_description = self.has_feature(feature::CPU_DESCRIPTION);
                 if let (true, Err(why)) = (hello.features & feature::POST_COPY != 0, &self.expected.post_copy)
                 {
                     self.post_copy_unavailable = truncated(&why.message);
@@ -261,6 +265,12 @@ impl TargetProtocol {
                 let answer = Action::Send(Message::ChangedBlocks(ChangedBlocks::default()));
                 Ok(Vec::from_iter(blocks.wants_answer.then_some(answer)))
             }
+            (_, Frame::Message(Message::CpuDescription(_))) if self.accepts_cpu_description() => {
+                self.awaits_cpu_description = false;
+                Ok(vec![Action::Send(Message::CpuDescription(
+                    CpuDescription::default(),
+                ))])
+            }
             (State::Receiving, Frame::Message(Message::Padding(_)))
                 if self.has_feature(feature::EARLY_STATE) =>
             {
@@ -277,6 +287,12 @@ impl TargetProtocol {
     /// [`TargetProtocol::handle`].
     pub fn accepts_changed_blocks(&self) -> bool {
         self.state == State::Receiving && self.has_feature(feature::CHANGED_BLOCKS)
+    }
+
+    /// Whether a `CpuDescription` frame is valid now. The caller applies the frame to the VM before calling
+    /// [`TargetProtocol::handle`].
+    pub fn accepts_cpu_description(&self) -> bool {
+        self.state == State::Receiving && self.awaits_cpu_description
     }
 
     fn has_feature(&self, feature: u32) -> bool {
@@ -532,6 +548,11 @@ impl TargetProtocol {
                 "the source ended round {}, expected round {} and fewer than {ROUNDS_ACCEPTED_MAX} rounds",
                 end.round, self.round
             )));
+        }
+        if self.awaits_cpu_description {
+            return Err(bad_frame(
+                "the source ended a round before it described the guest's CPU",
+            ));
         }
         if !self.streams_have_ended() {
             return Err(bad_frame(format!(

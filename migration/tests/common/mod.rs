@@ -27,6 +27,7 @@ pub enum Flaw {
     Write,
     /// Writes succeed, but flip a bit.
     WriteWrong,
+    PrepareCpu,
     Restore,
     Place,
 }
@@ -66,6 +67,10 @@ pub struct Inner {
     pub state_bytes: u64,
     /// Pages that were filled in place. `None`: the VM does not allow that.
     pub filled_pages: Option<u64>,
+    /// For a VM that can describe its CPU: the estimated time of its state if it does not.
+    pub whole_state_time: Option<Duration>,
+    /// The descriptions of the CPU that this VM has given or got.
+    pub descriptions: Vec<Vec<u8>>,
 }
 
 /// The behaviour of `peek_dirty`.
@@ -133,6 +138,8 @@ impl FakeVm {
             sparse: false,
             state_bytes: 4096,
             filled_pages: None,
+            whole_state_time: None,
+            descriptions: Vec::new(),
         };
         Self {
             inner: Arc::new(Mutex::new(inner)),
@@ -268,11 +275,28 @@ impl SourceVm for FakeVm {
         } else {
             Flush::Never
         };
+        let inner = self.lock();
         Costs {
             flush,
-            state_bytes: self.lock().state_bytes,
+            state: inner.whole_state_time.unwrap_or(Costs::default().state),
+            state_bytes: inner.state_bytes,
             ..Costs::default()
         }
+    }
+
+    fn costs_with_described_cpu(&self) -> Option<Costs> {
+        let costs = Costs {
+            state: Duration::ZERO,
+            ..self.costs()
+        };
+        self.lock().whole_state_time.map(|_| costs)
+    }
+
+    fn describe_cpu(&self) -> Result<Vec<u8>, ApiError> {
+        let mut inner = self.lock();
+        assert_eq!(inner.pauses, 0, "the CPU is described before the pause");
+        inner.descriptions.push(b"cpuid".to_vec());
+        Ok(b"cpuid".to_vec())
     }
 
     fn flush_disks(&self) -> Option<Duration> {
@@ -349,6 +373,12 @@ impl TargetVm for FakeVm {
 
     fn post_copy(&self) -> Result<&dyn PostCopyVm, ApiError> {
         Ok(self)
+    }
+
+    fn prepare_cpu(&self, description: &[u8]) -> Result<(), ApiError> {
+        self.flawed(Flaw::PrepareCpu)?;
+        self.lock().descriptions.push(description.to_vec());
+        Ok(())
     }
 
     fn restore(&self, state: &[u8], _: Instant, _: Instant) -> Result<(), ApiError> {

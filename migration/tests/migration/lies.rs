@@ -3,7 +3,8 @@
 use std::time::Duration;
 
 use drover_migration::codec::{
-    self, Batch, Frame, Hello, HelloAck, Message, Ready, Refusal, RoundAck, RoundEnd, Run, StateFrame,
+    self, Batch, CpuDescription, Frame, Hello, HelloAck, Message, Ready, Refusal, RoundAck, RoundEnd, Run,
+    StateFrame,
 };
 use drover_migration::convergence::{Costs, Intent};
 use drover_migration::digest::{Totals, digest};
@@ -104,6 +105,29 @@ fn round_end(round: u32, pages: u64, zero_pages: u64, last: bool) -> Message {
         last,
         ..RoundEnd::default()
     })
+}
+
+#[test]
+fn the_cpu_is_described_exactly_once_and_only_if_that_was_agreed() {
+    let description = || Message::CpuDescription(CpuDescription::default());
+    let agreed = || {
+        let mut target = Target::new();
+        let features = feature::CPU_DESCRIPTION;
+        target
+            .tell(Message::Hello(Hello { features, ..hello() }))
+            .unwrap();
+        target.zeros(1, 0, PAGES).unwrap();
+        target
+    };
+    let (mut twice, mut never) = (agreed(), agreed());
+    twice.tell(description()).unwrap();
+    for result in [
+        Target::greeted().tell(description()),
+        twice.tell(description()),
+        never.tell(round_end(1, 0, PAGES, true)),
+    ] {
+        assert_eq!(result.unwrap_err().code, Code::BadFrame);
+    }
 }
 
 /// The valid state frame for a target created by [`Target::swept`].

@@ -10,6 +10,7 @@ mod common;
 mod exercise;
 
 mod corpus;
+mod cpu_description;
 mod faults;
 mod forecast;
 mod handover;
