@@ -3,6 +3,8 @@
 //! Received states are untrusted: the size is limited before decoding, and all counts, ids and lengths are checked
 //! here, so that restoring can rely on them. Values inside KVM's structures are checked by KVM when they are set.
 
+pub(crate) mod description;
+
 use drover_proto::v1::{ChipsetSave, ClockSave, CpuidEntry, IrqchipSave, Msr, SerialSave, VcpuSave, VmSave};
 use drover_proto::{ApiError, Code};
 use drover_vmm_config::DEVICE_MODEL;
@@ -107,6 +109,11 @@ pub fn bad(message: impl Into<String>) -> ApiError {
 
 /// Decodes and checks an encoded state.
 pub fn decode(bytes: &[u8]) -> Result<Saved, ApiError> {
+    decode_part(bytes, None)
+}
+
+/// `possible`: the number of the VM's vCPUs, if the state may leave some out.
+fn decode_part(bytes: &[u8], possible: Option<u32>) -> Result<Saved, ApiError> {
     if bytes.len() > SAVE_BYTES_MAX {
         return Err(bad(format!(
             "the saved state has {} bytes, at most {SAVE_BYTES_MAX} are allowed",
@@ -138,13 +145,14 @@ pub fn decode(bytes: &[u8]) -> Result<Saved, ApiError> {
         vcpus.push(decode_vcpu(vcpu).map_err(|fault| bad(format!("vCPU {want}: {}", fault.message)))?);
     }
     let (pci, acpi) = saved::decode_board(save.pci, save.acpi).map_err(bad)?;
+    let count = possible.unwrap_or(count);
     if let Some(present) = acpi
         .vcpus()
         .map(VcpuHotplug::present)
         .filter(|present| *present > count)
     {
         return Err(bad(format!(
-            "acpi.vcpu_hotplug.present is {present}, but the saved state has {count} vCPUs"
+            "acpi.vcpu_hotplug.present is {present}, but the saved VM has {count} vCPUs"
         )));
     }
     let absent = |what: &str| bad(format!("the saved state lacks its {what}"));
@@ -330,30 +338,35 @@ fn encode_vcpu(id: u32, vcpu: &SavedVcpu) -> VcpuSave {
         debug_regs: abi::to_bytes(&vcpu.debug_regs),
         lapic: abi::to_bytes(&*vcpu.lapic),
         events: abi::to_bytes(&vcpu.events),
-        msrs: vcpu
-            .msrs
-            .iter()
-            .map(|msr| Msr {
-                index: msr.index,
-                value: msr.data,
-            })
-            .collect(),
-        cpuid: vcpu
-            .cpuid
-            .iter()
-            .map(|entry| CpuidEntry {
-                function: entry.function,
-                index: entry.index,
-                flags: entry.flags,
-                eax: entry.eax,
-                ebx: entry.ebx,
-                ecx: entry.ecx,
-                edx: entry.edx,
-            })
-            .collect(),
+        msrs: encode_msrs(&vcpu.msrs),
+        cpuid: encode_cpuid(&vcpu.cpuid),
         tsc_khz: u64::from(vcpu.tsc_khz),
         tsc_offset: vcpu.tsc_offset,
     }
+}
+
+fn encode_msrs(msrs: &[kvm_msr_entry]) -> Vec<Msr> {
+    msrs.iter()
+        .map(|msr| Msr {
+            index: msr.index,
+            value: msr.data,
+        })
+        .collect()
+}
+
+fn encode_cpuid(cpuid: &[kvm_cpuid_entry2]) -> Vec<CpuidEntry> {
+    cpuid
+        .iter()
+        .map(|entry| CpuidEntry {
+            function: entry.function,
+            index: entry.index,
+            flags: entry.flags,
+            eax: entry.eax,
+            ebx: entry.ebx,
+            ecx: entry.ecx,
+            edx: entry.edx,
+        })
+        .collect()
 }
 
 #[cfg(test)]

@@ -12,11 +12,12 @@
 //! state contains.
 
 use std::fs::File;
-use std::sync::{Arc, Mutex, MutexGuard};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
 use drover_migration::convergence::{Costs, Flush};
+use drover_migration::source::processors;
 use drover_migration::vm::{Layout, PageSet};
 use drover_proto::cpu::{can_go_on, tsc_rates_match};
 use drover_proto::{ApiError, Code};
@@ -31,6 +32,7 @@ use crate::config::{Config, CpuProfile, DEVICE_MODEL_FIRST};
 use crate::cpu::clock::Away;
 use crate::cpu::host::HostCpu;
 use crate::cpu::irqchip;
+use crate::cpu::transfer::{Extent, Vcpus};
 use crate::cpu::vcpu::{self, Context, Gate, VcpuCell};
 use crate::cpu::{features, kvmclock, msrs, reset, state, topology};
 use crate::devices::Devices;
@@ -47,15 +49,12 @@ use crate::memory::slots::set_slots;
 use crate::memory::{self, KVM_PAGES, Memory};
 use crate::run::gate::IoGate;
 use crate::run::guest_end::GuestEnd;
+use crate::save::description::CpuDescription;
 use crate::save::{self, Saved, SavedClock, SavedIrqchip, SavedVcpu, bad};
 use crate::sys::caps::{self, Caps};
 
 /// The fixed cost of transferring a state: two hosts wake each other up.
 const VCPU_WAKE_TIME: Duration = Duration::from_micros(500);
-/// Time to save and restore a vCPU, twice the measured value.
-const VCPU_STATE_TIME: Duration = Duration::from_micros(200);
-/// Largest state of a vCPU: registers, XSAVE area, MSRs, CPUID.
-const VCPU_STATE_BYTES: u64 = 16 << 10;
 
 /// Time limit of a hand-over for disk requests in progress. A request moves at most 16 MiB, so a disk that takes
 /// longer hangs, and the VM is better off where it is.
@@ -131,6 +130,10 @@ pub struct Vm {
     adopted_msrs: Mutex<Option<Vec<Vec<kvm_msr_entry>>>>,
     /// The vCPUs and the interrupt controllers as KVM has created them, for [`Vm::reset`].
     created: (reset::CreatedVcpus, SavedIrqchip),
+    /// Number of processors that this process may use.
+    processors: usize,
+    /// See [`Vm::prepare_cpu`].
+    prepared: OnceLock<CpuDescription>,
 }
 
 fn start_failed(what: &str, error: impl std::fmt::Display) -> ApiError {
@@ -250,6 +253,8 @@ impl Vm {
             gate,
             threads: Mutex::default(),
             adopted_msrs: Mutex::default(),
+            processors: processors() as usize,
+            prepared: OnceLock::new(),
             fd,
             caps,
             memory,
@@ -488,11 +493,20 @@ impl Vm {
     /// Estimates the blackout of a switchover without the last pages. The devices and the interrupt controllers are
     /// saved three times as a test, which the guest does not notice. The shortest time counts, since this thread may
     /// be preempted during one. It counts four times, for save, transfer, checks and restore, on processors that may
-    /// be busier then. vCPUs cannot be saved while they run: each counts as 0.2 ms and 16 KiB, twice the measured
-    /// values, and waking up the two hosts as 0.5 ms. If saving fails here, a slow VM is assumed; the migration will
-    /// report the error.
+    /// be busier then. vCPUs cannot be saved while they run, so they count with fixed values, for a target that gets
+    /// a [description](Vm::describe_cpu) first. Waking up the two hosts counts as 0.5 ms. If saving fails here, a slow VM
+    /// is assumed; the migration will report the error.
     pub fn switchover_costs(&self) -> Costs {
-        let vcpus = u32::try_from(self.cells.len()).expect("a VM has few vCPUs");
+        self.costs_of(Extent::Accepted(self.accepted_vcpus()))
+    }
+
+    /// [`Vm::switchover_costs`] for a target that needs the whole state in the blackout.
+    pub(crate) fn switchover_costs_of_whole_state(&self) -> Costs {
+        self.costs_of(Extent::Whole)
+    }
+
+    fn costs_of(&self, extent: Extent) -> Costs {
+        let (vcpus_time, vcpus_bytes) = extent.costs(self.cells.len(), self.processors);
         let flush = if self.devices.manager.has_disks_to_flush() {
             Flush::Unknown
         } else {
@@ -513,8 +527,8 @@ impl Vm {
         Costs {
             pause: Duration::from_millis(1),
             flush,
-            state: took * 4 + VCPU_WAKE_TIME + VCPU_STATE_TIME * vcpus,
-            state_bytes: u64::try_from(bytes).unwrap_or(u64::MAX) + VCPU_STATE_BYTES * u64::from(vcpus),
+            state: took * 4 + VCPU_WAKE_TIME + vcpus_time,
+            state_bytes: u64::try_from(bytes).unwrap_or(u64::MAX) + vcpus_bytes,
             ..Costs::default()
         }
     }
@@ -572,23 +586,50 @@ impl Vm {
         guests.unwrap_or_else(|| features::vendor(&self.host_cpu.cpuid))
     }
 
+    fn vcpus(&self) -> Vcpus<'_> {
+        Vcpus {
+            cells: &self.cells,
+            caps: &self.caps,
+            msr_indices: &self.msr_indices,
+            host_cpu: &self.host_cpu,
+            profile: self.profile,
+            processors: self.processors,
+        }
+    }
+
+    /// Encodes the part of the vCPUs' state that does not change while the guest runs, for [`Vm::prepare_cpu`].
+    pub fn describe_cpu(&self) -> Result<Vec<u8>, ApiError> {
+        Ok(self.vcpus().describe(&self.gate)?.encode())
+    }
+
+    /// Applies another VM's [description](Vm::describe_cpu) to a VM without a kernel, and writes nothing to memory. Then
+    /// call [`Vm::restore_encoded`] with that VM's [`Vm::save_undescribed`].
+    pub fn prepare_cpu(&self, description: &[u8]) -> Result<(), ApiError> {
+        let cpu = CpuDescription::decode(description)?;
+        self.vcpus().prepare(&cpu)?;
+        self.gate.set_absent(&self.cells[cpu.first_absent()..]);
+        let kept = self.prepared.set(cpu);
+        kept.map_err(|_| ApiError::new(Code::Internal, "the guest's CPU was described twice"))
+    }
+
     /// The state of a paused and drained VM.
     pub fn save(&self) -> Result<Saved, ApiError> {
+        self.save_extent(Extent::Whole)
+    }
+
+    /// [`Vm::save`] without CPUID and absent vCPUs, which are in an earlier [description](Vm::describe_cpu).
+    pub fn save_undescribed(&self) -> Result<Saved, ApiError> {
+        self.save_extent(Extent::Accepted(self.accepted_vcpus()))
+    }
+
+    fn save_extent(&self, extent: Extent) -> Result<Saved, ApiError> {
         if !self.io.is_drained() {
             let message = "a device request is still in progress";
             return Err(ApiError::new(Code::Internal, message));
         }
-        let mut vcpus = Vec::with_capacity(self.cells.len());
         // All clocks are read first and together: the TSC offsets belong to this instant.
         let mut clock = state::save_clock(&self.fd)?;
-        for cell in &self.cells {
-            vcpus.push(state::save(
-                &cell.fd(),
-                &self.caps,
-                &self.msr_indices,
-                &cell.cpuid(),
-            )?);
-        }
+        let vcpus = self.vcpus().save(extent)?;
         let is_scaled = |vcpu: &&SavedVcpu| !tsc_rates_match(vcpu.tsc_khz, self.host_tsc_khz);
         if let Some(guest_ns) = vcpus
             .iter()
@@ -618,10 +659,20 @@ impl Vm {
 
     /// Restores a saved VM; its memory was written before. After an error the VM must not be used any more.
     pub fn restore(&self, saved: &Saved, away: Away) -> Result<(), ApiError> {
-        if saved.vcpus.len() != self.cells.len() || saved.memory_bytes != self.memory.bytes() {
+        self.restore_with(saved, None, away)
+    }
+
+    /// `prepared`: the description that the vCPUs have got, and against which `saved` was checked.
+    fn restore_with(
+        &self,
+        saved: &Saved,
+        prepared: Option<&CpuDescription>,
+        away: Away,
+    ) -> Result<(), ApiError> {
+        let vcpus = prepared.map_or(saved.vcpus.len(), |cpu| cpu.cpuids.len());
+        if vcpus != self.cells.len() || saved.memory_bytes != self.memory.bytes() {
             return Err(bad(format!(
-                "the saved VM has {} vCPUs and {} bytes of memory, this one was built with {} and {}",
-                saved.vcpus.len(),
+                "the saved VM has {vcpus} vCPUs and {} bytes of memory, this one was built with {} and {}",
                 saved.memory_bytes,
                 self.cells.len(),
                 self.memory.bytes()
@@ -630,14 +681,9 @@ impl Vm {
         // The first released VMMs save lower numbers, although their guests have seen the first model.
         let device_model = saved.device_model.max(DEVICE_MODEL_FIRST);
         self.devices.manager.set_device_model(device_model);
-        state::check_cpuid(&saved.vcpus, &self.host_cpu, self.profile)?;
         let plan = state::restore_clock(&self.fd, &self.caps, &saved.clock, away)?;
         irqchip::restore(&self.fd, &saved.irqchip)?;
-        for (cell, vcpu) in self.cells.iter().zip(&saved.vcpus) {
-            state::restore(&cell.fd(), &self.caps, vcpu, &plan)
-                .map_err(|fault| ApiError::new(fault.code, format!("vCPU {}: {}", cell.id, fault.message)))?;
-            cell.cpuid().clone_from(&vcpu.cpuid);
-        }
+        self.vcpus().restore(&saved.vcpus, prepared, &plan)?;
         if let Some(adopted_msrs) = self.adopted_msrs().as_mut() {
             *adopted_msrs = saved
                 .vcpus
@@ -690,7 +736,10 @@ impl Vm {
 
     /// [`Vm::restore`] of an encoded state.
     pub fn restore_encoded(&self, bytes: &[u8], away: Away) -> Result<(), ApiError> {
-        self.restore(&save::decode(bytes)?, away)
+        match self.prepared.get() {
+            Some(cpu) => self.restore_with(&cpu.decode_state(bytes)?, Some(cpu), away),
+            None => self.restore(&save::decode(bytes)?, away),
+        }
     }
 
     fn tracker(&self) -> MutexGuard<'_, Box<dyn DirtyTracker>> {

@@ -14,6 +14,7 @@ pub mod reset;
 pub mod state;
 pub mod throttle;
 pub mod topology;
+pub(crate) mod transfer;
 mod tsc_rate;
 pub mod vcpu;
 

@@ -33,9 +33,11 @@ const FEATURE_MSRS: &[(RangeInclusive<u32>, Option<CpuidBit>)] = &[
     (0x480..=0x493, Some((LEAF_1_ECX, 5))),
     // AMD's TSC_RATIO, for nested guests
     (0xc000_0104..=0xc000_0104, Some((EXT_ECX, 2))),
-    // Hyper-V's interface
-    (0x4000_0000..=0x4000_01ff, None),
+    (HYPER_V, None),
 ];
+
+/// Hyper-V's interface.
+const HYPER_V: RangeInclusive<u32> = 0x4000_0000..=0x4000_01ff;
 
 /// Enumerated by ARCH_CAPABILITIES. KVM disables RTM by it for guests that do not see RTM.
 const TSX_CTRL: u32 = 0x122;
@@ -45,6 +47,12 @@ pub(super) fn outlasts_reset(index: u32) -> bool {
     // TSC_ADJUST, the microcode's revision, PLATFORM_INFO, and AMD's DE_CFG.
     [MSR_TSC, TSX_CTRL, 0x3b, 0x8b, 0xce, 0xc001_1029].contains(&index)
         || FEATURE_MSRS.iter().any(|(indices, _)| indices.contains(&index))
+}
+
+/// Whether an MSR of a vCPU that has never run can differ from host to host. Leaves out the TSC, and those that belong to the
+/// whole VM and can make KVM write to its memory.
+pub(super) fn describes_cpu(index: u32) -> bool {
+    outlasts_reset(index) && index != MSR_TSC && !HYPER_V.contains(&index)
 }
 
 /// The MSRs that belong to a vCPU's state according to KVM.

@@ -13,8 +13,11 @@
 //! TSC, the other MSRs with `TSC_DEADLINE` last (a deadline in the past of the old TSC would be lost, and an idle
 //! guest would hang), then `vcpu_events`. The VM's clock is set before all of this: the TSC offset is computed from
 //! it.
+//!
+//! CPUID may be set long before. The TSC may not, even for an absent vCPU: KVM reports the host's TSC with the clock,
+//! and keeps the guest's clock stable, only while the TSCs of all vCPUs match.
 
-use std::cell::OnceCell;
+use std::sync::OnceLock;
 
 use drover_proto::ApiError;
 use drover_proto::cpu::{FEATURES_NAMED_LATER, FEATURES_NOT_REQUIRED, can_go_on};
@@ -31,6 +34,7 @@ use super::clock::{self, Away, Elapsed, Instant, TscReading};
 use super::host::HostCpu;
 use super::msrs::{self, MSR_KVM_SYSTEM_TIME, MSR_TSC, MsrAccess};
 use super::{features, kvm_fault, lapic, profile, tsc_rate};
+use crate::save::description::AbsentVcpu;
 use crate::save::{SavedClock, SavedVcpu, bad, msr_entry};
 use crate::sys::caps::Caps;
 use crate::sys::time::realtime_ns;
@@ -163,11 +167,7 @@ pub fn save(
     let lapic = vcpu
         .get_lapic()
         .map_err(|error| kvm_fault("read the local APIC", error))?;
-    let tsc_khz = if caps.tsc_khz {
-        vcpu.get_tsc_khz().unwrap_or(0)
-    } else {
-        0
-    };
+    let tsc_khz = saved_tsc_khz(vcpu, caps);
     let tsc_offset = offset::get(vcpu);
     let events = vcpu
         .get_vcpu_events()
@@ -188,6 +188,44 @@ pub fn save(
     })
 }
 
+fn saved_tsc_khz(vcpu: &VcpuFd, caps: &Caps) -> u32 {
+    if caps.tsc_khz {
+        vcpu.get_tsc_khz().unwrap_or(0)
+    } else {
+        0
+    }
+}
+
+/// Reads what distinguishes a vCPU that has never run from a new one, apart from its CPUID. A pending INIT or SIPI is
+/// left out, because [`await_init`] drops it anyway.
+pub(super) fn describe_absent(
+    vcpu: &VcpuFd,
+    caps: &Caps,
+    msr_indices: &[u32],
+) -> Result<AbsentVcpu, ApiError> {
+    let mut indices = msr_indices.to_vec();
+    indices.retain(|index| msrs::describes_cpu(*index));
+    Ok(AbsentVcpu {
+        msrs: vcpu.read_msrs(&indices)?,
+        tsc_khz: saved_tsc_khz(vcpu, caps),
+        tsc_offset: offset::get(vcpu),
+    })
+}
+
+/// Sets the CPUID of a new vCPU before its state arrives. An `absent` one then lacks only its TSC.
+pub(super) fn prepare(
+    vcpu: &VcpuFd,
+    cpuid: &[kvm_cpuid_entry2],
+    absent: Option<&AbsentVcpu>,
+) -> Result<(), ApiError> {
+    set_cpuid(vcpu, cpuid).map_err(|error| refused("CPUID", error))?;
+    let Some(absent) = absent else {
+        return Ok(());
+    };
+    msrs::restore(vcpu, &absent.msrs, cpuid)?;
+    prepare_for_kernel(vcpu)
+}
+
 /// How to set the TSC of restored vCPUs, computed once for the VM.
 #[derive(Debug)]
 pub struct TscPlan {
@@ -198,7 +236,7 @@ pub struct TscPlan {
     elapsed_ns: u64,
     /// Source and target at the guest's rate, from the first vCPU: KVM keeps the guest's clock stable only if all
     /// offsets are equal.
-    at_guest_rate: OnceCell<(Instant, Instant)>,
+    at_guest_rate: OnceLock<(Instant, Instant)>,
 }
 
 impl TscPlan {
@@ -283,13 +321,23 @@ pub fn restore_clock(vm: &VmFd, caps: &Caps, saved: &SavedClock, away: Away) -> 
         target: (now.flags & KVM_CLOCK_HOST_TSC != 0).then(|| instant(now.clock, now.host_tsc)),
         read_at,
         elapsed_ns: elapsed.ns(),
-        at_guest_rate: OnceCell::new(),
+        at_guest_rate: OnceLock::new(),
     })
 }
 
 /// Restores a vCPU.
 pub fn restore(vcpu: &VcpuFd, caps: &Caps, saved: &SavedVcpu, plan: &TscPlan) -> Result<(), ApiError> {
-    set_cpuid(vcpu, &saved.cpuid).map_err(|error| refused("CPUID", error))?;
+    prepare(vcpu, &saved.cpuid, None)?;
+    restore_prepared(vcpu, caps, saved, plan)
+}
+
+/// Restores a vCPU that has its CPUID.
+pub(super) fn restore_prepared(
+    vcpu: &VcpuFd,
+    caps: &Caps,
+    saved: &SavedVcpu,
+    plan: &TscPlan,
+) -> Result<(), ApiError> {
     let host_khz = vcpu.get_tsc_khz().unwrap_or(0);
     let changes_rate = tsc_rate::changes(&saved.cpuid, saved.tsc_khz, host_khz, caps.tsc_control)?;
     let mut mp_state = saved.mp_state;
@@ -317,7 +365,7 @@ pub fn restore(vcpu: &VcpuFd, caps: &Caps, saved: &SavedVcpu, plan: &TscPlan) ->
         .map_err(|error| refused("debug registers", error))?;
     vcpu.set_lapic(&saved.lapic)
         .map_err(|error| refused("local APIC", error))?;
-    restore_tsc(vcpu, caps, saved, plan)?;
+    restore_tsc(vcpu, caps, SavedTsc::of(saved), plan)?;
     let (deadline, rest): (Vec<_>, Vec<_>) = saved
         .msrs
         .iter()
@@ -334,27 +382,69 @@ pub fn restore(vcpu: &VcpuFd, caps: &Caps, saved: &SavedVcpu, plan: &TscPlan) ->
         .map_err(|error| refused("events", error))
 }
 
-fn restore_tsc(vcpu: &VcpuFd, caps: &Caps, saved: &SavedVcpu, plan: &TscPlan) -> Result<(), ApiError> {
-    if caps.tsc_control && saved.tsc_khz != 0 && vcpu.get_tsc_khz().ok() != Some(saved.tsc_khz) {
-        vcpu.set_tsc_khz(saved.tsc_khz)
+/// Sets the TSC of a [prepared](prepare) absent vCPU, after the `first` vCPU was restored.
+pub(super) fn restore_absent(
+    vcpu: &VcpuFd,
+    caps: &Caps,
+    absent: &AbsentVcpu,
+    first: &SavedVcpu,
+    plan: &TscPlan,
+) -> Result<(), ApiError> {
+    let tsc = SavedTsc {
+        khz: absent.tsc_khz,
+        offset: absent.tsc_offset,
+        ..SavedTsc::of(first)
+    };
+    restore_tsc(vcpu, caps, tsc, plan)
+}
+
+/// A vCPU's TSC at the save.
+#[derive(Clone, Copy)]
+struct SavedTsc {
+    khz: u32,
+    value: Option<u64>,
+    offset: Option<i64>,
+}
+
+impl SavedTsc {
+    fn of(vcpu: &SavedVcpu) -> Self {
+        Self {
+            khz: vcpu.tsc_khz,
+            value: vcpu
+                .msrs
+                .iter()
+                .find(|msr| msr.index == MSR_TSC)
+                .map(|msr| msr.data),
+            offset: vcpu.tsc_offset,
+        }
+    }
+}
+
+fn restore_tsc(vcpu: &VcpuFd, caps: &Caps, saved: SavedTsc, plan: &TscPlan) -> Result<(), ApiError> {
+    if caps.tsc_control && saved.khz != 0 && vcpu.get_tsc_khz().ok() != Some(saved.khz) {
+        vcpu.set_tsc_khz(saved.khz)
             .map_err(|error| refused("TSC rate", error))?;
     }
-    let khz = if saved.tsc_khz != 0 {
-        saved.tsc_khz
+    let khz = if saved.khz != 0 {
+        saved.khz
     } else {
         vcpu.get_tsc_khz().unwrap_or(0)
     };
     let khz = u64::from(khz);
-    let Some(tsc) = saved.msrs.iter().find(|msr| msr.index == MSR_TSC) else {
+    let Some(tsc) = saved.value else {
         return Ok(());
     };
-    let value = clock::target_tsc(tsc.data, plan.elapsed_ns, khz);
-    msrs::restore(vcpu, &[msr_entry(MSR_TSC, value)], &saved.cpuid)?;
-    let Some(source_offset) = saved.tsc_offset else {
+    // Once the instants are known, the offset is enough. A write to the MSR could begin a new generation of TSCs in KVM,
+    // and then the vCPUs that other threads have restored would no longer count as matched.
+    if saved.offset.is_none() || plan.at_guest_rate.get().is_none() {
+        let value = clock::target_tsc(tsc, plan.elapsed_ns, khz);
+        msrs::restore(vcpu, &[msr_entry(MSR_TSC, value)], &[])?;
+    }
+    let Some(source_offset) = saved.offset else {
         return Ok(());
     };
     let there = TscReading {
-        value: tsc.data,
+        value: tsc,
         offset: source_offset,
         later_ns: 0,
     };
@@ -375,14 +465,8 @@ fn restore_tsc(vcpu: &VcpuFd, caps: &Caps, saved: &SavedVcpu, plan: &TscPlan) ->
 
 /// Refuses a guest that uses features that this host lacks; the error lists them.
 pub fn check_cpuid(saved: &[SavedVcpu], host: &HostCpu, guests: CpuProfile) -> Result<(), ApiError> {
-    let here = features::vendor(&host.cpuid);
     for vcpu in saved {
-        let there = features::vendor(&vcpu.cpuid);
-        if !there.is_empty() && !can_go_on(&there, &here) {
-            return Err(bad(format!(
-                "the guest was started on a CPU of {there:?}, this host's is of {here:?}, which has other instructions and registers"
-            )));
-        }
+        check_features(&vcpu.cpuid, &vcpu.msrs, host, guests)?;
         let shadows = vcpu
             .msrs
             .iter()
@@ -394,29 +478,45 @@ pub fn check_cpuid(saved: &[SavedVcpu], host: &HostCpu, guests: CpuProfile) -> R
                     .to_owned(),
             ));
         }
-        let mut missing = features::missing(&vcpu.cpuid, &host.cpuid);
-        missing.retain(|name| !FEATURES_NOT_REQUIRED.contains(name));
-        // Earlier VMMs may have brought such a guest here without them, and it must remain able to leave that VMM.
-        if guests == CpuProfile::Host {
-            missing.retain(|name| !FEATURES_NAMED_LATER.contains(name));
-        }
-        if profile::shows_arch_capabilities(&vcpu.cpuid) {
-            let seen = vcpu.msrs.iter().find(|msr| msr.index == ARCH_CAPABILITIES);
-            let seen = seen.map_or(0, |msr| msr.data);
-            // A guest of the profile `host` chooses its protection by KVM's values.
-            let may_use_ibrs = guests == CpuProfile::Host || host.has_safe_enhanced_ibrs(&vcpu.cpuid);
-            missing.extend(arch_capabilities::missing(
-                seen,
-                host.arch_capabilities,
-                may_use_ibrs,
-            ));
-        }
-        if !missing.is_empty() {
-            return Err(bad(format!(
-                "the guest uses CPU features that this host lacks: {}",
-                missing.join(", ")
-            )));
-        }
+    }
+    Ok(())
+}
+
+/// Refuses a vCPU whose CPUID or MSRs show features that this host lacks.
+pub(super) fn check_features(
+    cpuid: &[kvm_cpuid_entry2],
+    msrs: &[kvm_msr_entry],
+    host: &HostCpu,
+    guests: CpuProfile,
+) -> Result<(), ApiError> {
+    let (there, here) = (features::vendor(cpuid), features::vendor(&host.cpuid));
+    if !there.is_empty() && !can_go_on(&there, &here) {
+        return Err(bad(format!(
+            "the guest was started on a CPU of {there:?}, this host's is of {here:?}, which has other instructions and registers"
+        )));
+    }
+    let mut missing = features::missing(cpuid, &host.cpuid);
+    missing.retain(|name| !FEATURES_NOT_REQUIRED.contains(name));
+    // Earlier VMMs may have brought such a guest here without them, and it must remain able to leave that VMM.
+    if guests == CpuProfile::Host {
+        missing.retain(|name| !FEATURES_NAMED_LATER.contains(name));
+    }
+    if profile::shows_arch_capabilities(cpuid) {
+        let seen = msrs.iter().find(|msr| msr.index == ARCH_CAPABILITIES);
+        let seen = seen.map_or(0, |msr| msr.data);
+        // A guest of the profile `host` chooses its protection by KVM's values.
+        let may_use_ibrs = guests == CpuProfile::Host || host.has_safe_enhanced_ibrs(cpuid);
+        missing.extend(arch_capabilities::missing(
+            seen,
+            host.arch_capabilities,
+            may_use_ibrs,
+        ));
+    }
+    if !missing.is_empty() {
+        return Err(bad(format!(
+            "the guest uses CPU features that this host lacks: {}",
+            missing.join(", ")
+        )));
     }
     Ok(())
 }

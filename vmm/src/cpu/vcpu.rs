@@ -188,6 +188,12 @@ impl Gate {
         state.absent = cells.to_vec();
     }
 
+    /// Calls `read` if this vCPU is absent. The guest cannot accept it in the meantime.
+    pub(super) fn if_absent<T>(&self, cell: &VcpuCell, read: impl FnOnce(&VcpuFd) -> T) -> Option<T> {
+        let state = self.state();
+        (!state.is_present(cell)).then(|| read(&cell.fd()))
+    }
+
     /// Lets the absent vCPUs with IDs below `count` wait for INIT in the guest.
     fn add_below(&self, count: u32) -> Result<(), ApiError> {
         let mut state = self.state();

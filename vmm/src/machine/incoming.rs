@@ -88,6 +88,10 @@ impl TargetVm for Target<'_> {
         self.machine.apply_tracking_update(update)
     }
 
+    fn prepare_cpu(&self, description: &[u8]) -> Result<(), ApiError> {
+        self.machine.built().prepare_cpu(description)
+    }
+
     fn restore(&self, state: &[u8], after: Instant, before: Instant) -> Result<(), ApiError> {
         self.disks.check()?;
         let vm = self.machine.built();

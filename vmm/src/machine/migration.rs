@@ -272,16 +272,21 @@ impl Machine {
         }
     }
 
-    /// The encoded state of the VM that was handed over for migration `id`.
+    /// The encoded state of the VM that was handed over for migration `id`. `is_described`: whether the target has the
+    /// description of its CPU.
     ///
     /// Under the lock, so that an abort cannot resume the VM in the middle of it.
-    pub(crate) fn save_handed_over(&self, id: &str) -> Result<Vec<u8>, ApiError> {
+    pub(crate) fn save_handed_over(&self, id: &str, is_described: bool) -> Result<Vec<u8>, ApiError> {
         let core = self.core();
         Self::check_current(&core, id)?;
         if !core.permission.is_handed_over() {
             return Err(ApiError::new(Code::Cancelled, "the migration was aborted"));
         }
-        Ok(crate::save::encode(&self.built().save()?))
+        let saved = match is_described {
+            true => self.built().save_undescribed()?,
+            false => self.built().save()?,
+        };
+        Ok(crate::save::encode(&saved))
     }
 
     fn check_current(core: &Core, id: &str) -> Result<(), ApiError> {

@@ -55,6 +55,8 @@ struct Source<'a> {
     machine: &'a Machine,
     migration: &'a str,
     paused: AtomicBool,
+    /// Whether the target gets a description of the guest's CPU.
+    described: AtomicBool,
     /// The dirty log finds writes to pages below this one.
     armed: AtomicU64,
     /// See [`must_flush`].
@@ -159,7 +161,16 @@ impl SourceVm for Source<'_> {
     }
 
     fn costs(&self) -> Costs {
-        self.machine.built().switchover_costs()
+        self.machine.built().switchover_costs_of_whole_state()
+    }
+
+    fn costs_with_described_cpu(&self) -> Option<Costs> {
+        Some(self.machine.built().switchover_costs())
+    }
+
+    fn describe_cpu(&self) -> Result<Vec<u8>, ApiError> {
+        self.described.store(true, Ordering::Relaxed);
+        self.machine.built().describe_cpu()
     }
 
     fn throttle(&self, percent: u32) {
@@ -209,7 +220,8 @@ impl SourceVm for Source<'_> {
     }
 
     fn save(&self) -> Result<Vec<u8>, ApiError> {
-        self.machine.save_handed_over(self.migration)
+        let is_described = self.described.load(Ordering::Relaxed);
+        self.machine.save_handed_over(self.migration, is_described)
     }
 
     fn sends_changed_blocks(&self) -> bool {
@@ -318,6 +330,7 @@ fn send<S: Stream>(
             machine,
             migration: &request.migration,
             paused: AtomicBool::new(false),
+            described: AtomicBool::new(false),
             armed: AtomicU64::new(0),
             flusher: must_flush(request)
                 .then(|| Flusher::begin(machine.built().io_gate(), LimitHolder::Migration)),

@@ -14,7 +14,7 @@ use vm_memory::{Bytes, GuestAddress};
 
 use crate::common::{
     PATIENCE, World, assert_intact, await_console, await_info, await_state, grant, has_seconds, probe_vm,
-    seconds, text,
+    seconds, text, usual_options,
 };
 
 const FOREVER: u64 = u64::MAX;
@@ -47,7 +47,7 @@ fn hand_over(source: &Arc<Machine>, migration: &str, target: &Machine) {
             target_addr: format!("{LOCAL_PREFIX}{}", socket.display()),
             target_host: "host1".into(),
             target_epoch: source.config().epoch + 1,
-            options: None,
+            options: usual_options(),
         },
     );
 }

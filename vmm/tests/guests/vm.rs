@@ -26,7 +26,7 @@ use crate::common::{
 
 const FOREVER: u64 = u64::MAX;
 
-fn copy_memory(from: &Vm, to: &Vm) {
+pub fn copy_memory(from: &Vm, to: &Vm) {
     let mut page = vec![0; 1 << 20];
     for chunk in 0..from.memory().bytes() >> 20 {
         from.memory().read_pages(chunk * 256, &mut page).unwrap();

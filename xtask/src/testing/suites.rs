@@ -541,6 +541,9 @@ pub const SUITES: &[Suite] = &[
             "drover-vmm::guests machine::an_expired_lease_freezes_the_guest",
             "drover-vmm::guests machine::a_vm_without_a_grant_does_not_run",
             "drover-vmm::guests machine::how_a_guest_ends",
+            "drover-vmm::guests vcpus::a_described_cpu_arrives_whole",
+            "drover-vmm::guests vcpus::a_vm_with_128_possible_vcpus",
+            "drover-vmm::guests vcpus::eight_working_vcpus",
             "drover-vmm::guests net::a_guest_answers_echoes",
             "drover-vmm::guests process::an_agent_starts_watches",
             // Not every kernel without KVM has VLANs.
