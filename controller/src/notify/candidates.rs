@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use drover_proto::v1::{NoticeItem, Problem, Severity};
 use drover_state::State;
-use drover_state::notifications::{PROBLEMS_OF_KIND_MAX, key_of};
+use drover_state::notifications::{key_of, problems_max};
 
 use crate::problems;
 
@@ -85,7 +85,7 @@ fn of_kind<'a>(state: &State, kind: &str, mut all: Vec<Listed<'a>>) -> Vec<Candi
         .filter(|(of, subject)| *of == kind && !subject.is_empty())
         .count();
     let recorded = all.iter().take_while(|listed| is_recorded(listed.0)).count();
-    let room = recorded + PROBLEMS_OF_KIND_MAX.saturating_sub(taken);
+    let room = recorded + problems_max(kind).saturating_sub(taken);
     let (single, further) = all.split_at(room.min(all.len()));
 
     let mut candidates: Vec<_> = single.iter().map(|listed| listed.candidate()).collect();

@@ -10,7 +10,7 @@ use drover_state::notifications::News;
 use super::happenings;
 use crate::problems;
 
-/// Maximum number of entries in a message. It has room for every recorded host and some of the effects.
+/// Maximum number of entries in a message. It has room for the hosts of several racks and some of the effects.
 const ENTRIES_MAX: usize = 200;
 /// Maximum number of groups that a title names.
 const TITLE_GROUPS_MAX: usize = 3;

@@ -131,13 +131,17 @@ impl Planner {
                 let was_critical = announced.item.as_ref().is_some_and(|known| known.critical);
                 announced.muted || (item.critical && !was_critical)
             });
+            // Only the item for the further problems of a kind can grow.
+            let known = announced.and_then(|announced| announced.item.as_ref());
+            let has_grown = known.is_some_and(|known| item.count > known.count);
             let delay_ms = problems::kind(&item.kind).map_or(0, |kind| millis(kind.delay));
             let key = (item.kind.clone(), item.subject.clone());
             let wait = match earlier.get(&key) {
                 _ if candidate.is_planned => Wait::Planned,
-                _ if candidate.is_muted() || !is_news => continue,
+                _ if candidate.is_muted() || !(is_news || has_grown) => continue,
                 Some(Wait::Until(ready_ms)) => Wait::Until(*ready_ms),
                 Some(Wait::Planned) => Wait::Until(now_ms + delay_ms),
+                None if !is_news => Wait::Until(now_ms + delay_ms),
                 None if announced.is_some() => Wait::Until(now_ms),
                 None => Wait::Until((item.since_ms.min(now_ms) + delay_ms).max(now_ms)),
             };

@@ -386,6 +386,49 @@ fn an_outage_does_not_delay_another_dead_host_or_the_return_of_all() {
 }
 
 #[test]
+fn a_lost_host_is_named_however_many_are_lost_already() {
+    for kind in ["host_down", "host_unreachable"] {
+        let mut world = World::new();
+        for number in 0..2 * PROBLEMS_OF_KIND_MAX {
+            world.begin(kind, &format!("host/h{number}"));
+        }
+        assert_eq!(world.after(HOUR).len(), 1);
+        world.change_leader();
+        world.end(kind, "host/h200");
+        world.begin(kind, "host/late");
+        assert_eq!(world.after(30), ["Began host/late, Ended host/h200"]);
+    }
+}
+
+#[test]
+fn more_problems_beyond_the_limit_of_their_kind_are_sent_after_its_delay() {
+    let mut world = World::new();
+    world.add_target("pager", Severity::Critical);
+    let kinds = ["vm_unresponsive", "vm_failed"];
+    for kind in kinds {
+        for number in 0..PROBLEMS_OF_KIND_MAX + 2 {
+            world.begin(kind, &format!("vm/vm{number}"));
+        }
+    }
+    assert_eq!(world.after(HOUR).len(), 1);
+    world.take("pager");
+    world.change_leader();
+    world.begin("vm_failed", "vm/brief");
+    assert_eq!(world.after(59), NOTHING);
+    world.end("vm_failed", "vm/brief");
+    assert_eq!(world.after(HOUR), NOTHING);
+
+    for kind in kinds {
+        world.begin(kind, "vm/late");
+        assert_eq!(world.after(80), ["Began cluster"], "{kind}");
+    }
+    assert_eq!(world.after(HOUR), NOTHING);
+    let paged = world.take("pager");
+    assert_eq!(summaries(&paged), ["Began cluster"]);
+    assert_eq!(paged[0].title, "3 more VMs do not respond");
+}
+
+#[test]
 fn an_unrelated_critical_problem_does_not_wait_for_the_last_update_of_an_outage() {
     let mut world = World::new();
     for number in 0..10 {

@@ -14,7 +14,7 @@ use super::{Applied, Tx, applied};
 use crate::fields::truncate;
 use crate::limits::REASON_BYTES_MAX;
 use crate::notifications::{
-    BURST_MS, PACE_MS, PAST_ITEMS_MAX, PROBLEMS_OF_KIND_MAX, REPETITION_MS, key_of, position,
+    BURST_MS, PACE_MS, PAST_ITEMS_MAX, REPETITION_MS, key_of, position, problems_max,
 };
 
 /// Maximum size of an item's title and of its detail, in bytes. Each is one line.
@@ -217,7 +217,13 @@ impl Writer<'_> {
         match position(self.record, &item.kind, &item.subject) {
             Ok(index) => {
                 let announced = &mut self.record.current[index];
-                if item.critical && !announced.item.as_ref().is_some_and(|known| known.critical) {
+                let known = announced.item.as_ref();
+                let was_critical = known.is_some_and(|known| known.critical);
+                let has_grown = known.is_some_and(|known| item.count > known.count);
+                if has_grown {
+                    announced.began = number;
+                }
+                if item.critical && (has_grown || !was_critical) {
                     announced.raised = number;
                 }
                 announced.item = Some(bounded(item));
@@ -235,7 +241,7 @@ impl Writer<'_> {
         let keys = self.record.current.iter().map(key_of);
         keys.filter(|(of, subject)| *of == kind && !subject.is_empty())
             .count()
-            < PROBLEMS_OF_KIND_MAX
+            < problems_max(kind)
     }
 
     fn first_record(&self, item: &NoticeItem) -> AnnouncedItem {

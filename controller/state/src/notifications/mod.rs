@@ -13,10 +13,11 @@ use drover_proto::v1::{
     AnnouncedItem, NoticeDelivery, NoticeItem, NotifyFailure, RecordDelivery, Severity, StoredNotices,
 };
 
+use crate::limits::HOSTS_MAX;
 use crate::state::State;
 pub use crate::state::notices::{PAST_ITEMS_MAX, key_of};
 
-/// Maximum number of current problems of one kind that are recorded one by one. One more item counts the others.
+/// The value of [`problems_max`] for most kinds.
 pub const PROBLEMS_OF_KIND_MAX: usize = 128;
 /// An item that is announced again within this time is a repetition, in ms.
 pub const REPETITION_MS: u64 = 3_600_000;
@@ -25,10 +26,19 @@ pub const PACE_MS: u64 = 300_000;
 /// How far notices may get ahead of the sustained rate, in ms. It allows a burst of twelve.
 pub const BURST_MS: u64 = 11 * PACE_MS;
 
+/// Maximum number of current problems of `kind` that are recorded one by one. One more item counts the others.
+/// Every lost host has room, so that its loss and its return are reported with its name.
+pub fn problems_max(kind: &str) -> usize {
+    match kind {
+        "host_down" | "host_unreachable" => HOSTS_MAX,
+        _ => PROBLEMS_OF_KIND_MAX,
+    }
+}
+
 /// What a message says about an item.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum News {
-    /// The problem is new, or has become critical.
+    /// The problem is new, has become critical, or stands for more subjects than before.
     Began,
     /// The event has happened.
     Happened,

@@ -8,6 +8,7 @@ use drover_proto::v1::{
 };
 use drover_state::State;
 use drover_state::levels::{FEATURE_LEVEL, level_of};
+use drover_state::limits::HOSTS_MAX;
 use drover_state::notifications::{News, PAST_ITEMS_MAX, PROBLEMS_OF_KIND_MAX};
 
 use crate::common::Cluster;
@@ -217,8 +218,15 @@ fn the_record_is_emptied_with_its_last_target() {
 #[test]
 fn the_record_is_bounded_while_a_target_is_away() {
     let mut c = cluster();
-    announce(&mut c, |notice| notice.began.extend((2..200).map(host_down)));
-    assert_eq!(c.state.notices().current.len(), PROBLEMS_OF_KIND_MAX);
+    let link_lost = |number: usize| NoticeItem {
+        kind: "link_lost".into(),
+        ..host_down(number)
+    };
+    announce(&mut c, |notice| {
+        notice.began.extend((2..HOSTS_MAX + 5).map(host_down));
+        notice.began.extend((2..200).map(link_lost));
+    });
+    assert_eq!(c.state.notices().current.len(), HOSTS_MAX + PROBLEMS_OF_KIND_MAX);
     let crash = |number: usize| NoticeItem {
         kind: "guest_crash".into(),
         event: 1_000 + number as u64,
