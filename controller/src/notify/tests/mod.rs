@@ -91,6 +91,16 @@ impl World {
         self.plan();
     }
 
+    fn change_url(&mut self, name: &str, url: &str, skip_test: bool) {
+        self.apply(Kind::SetNotifyTarget(SetNotifyTargetRequest {
+            name: name.to_owned(),
+            replace: true,
+            url: Some(url.to_owned()),
+            skip_test,
+            ..SetNotifyTargetRequest::default()
+        }));
+    }
+
     fn silence(&mut self, subject: &str, seconds: u64) {
         self.apply(Kind::SetSilence(SetSilenceRequest {
             subject: subject.to_owned(),

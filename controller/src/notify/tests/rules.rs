@@ -197,6 +197,27 @@ fn a_target_that_was_away_catches_up_without_delaying_the_others() {
     assert_eq!(world.state.notify_failure("chat"), None);
 }
 
+/// The target "ops" fails, and has missed a dead host and a failover.
+fn with_failing_target() -> World {
+    let mut world = World::new();
+    world.away.insert("ops");
+    world.begin("host_down", "host/host1");
+    world.fail_over("host1", 1);
+    assert_eq!(world.after(60), NOTHING);
+    world
+}
+
+#[test]
+fn a_repaired_target_gets_the_failovers_that_it_has_missed() {
+    for skip_test in [false, true] {
+        let mut world = with_failing_target();
+        world.change_url("ops", "https://hooks.example.com/new", skip_test);
+        assert_eq!(world.state.notify_failure("ops").is_some(), skip_test);
+        world.away.clear();
+        assert_eq!(world.after(HOUR), ["Began host/host1, Happened vm/host1-0"]);
+    }
+}
+
 #[test]
 fn the_next_leader_repeats_an_unconfirmed_message_with_its_id() {
     let mut world = World::new();

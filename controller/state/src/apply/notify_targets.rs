@@ -12,14 +12,16 @@ impl Tx<'_> {
     pub(super) fn set_notify_target(&mut self, request: &SetNotifyTargetRequest) -> Applied {
         let mut stored = checked_target(self.state, request)?;
         let name = &request.name;
-        // Without a test, the target still fails, and still has to get what it has missed. A heartbeat misses nothing.
-        let still_fails = !self.state.needs_notify_test(request, &stored)
-            && self.state.notify_failure(name).is_some()
+        let is_tested = self.state.needs_notify_test(request, &stored);
+        // A failing target still has to get what it has missed. A heartbeat misses nothing.
+        let catches_up = self.state.notify_failure(name).is_some()
             && self.state.notify_target(name).is_ok_and(gets_messages)
             && gets_messages(&stored);
         if request.replace {
-            if !still_fails {
+            if !catches_up {
                 self.state.forget_deliveries(name);
+            } else if is_tested {
+                self.state.forget_notify_failure(name);
             }
             self.target_event(name, "changed");
         } else {
@@ -28,7 +30,7 @@ impl Tx<'_> {
         }
         let response = target_response(&stored);
         self.state.notify_targets.insert(name.clone(), stored);
-        if still_fails {
+        if catches_up {
             self.advance_deliveries();
         }
         Ok(response)

@@ -153,6 +153,14 @@ impl State {
         }
     }
 
+    /// Ends the failure of a target whose new settings have passed a test. It keeps its position.
+    pub(crate) fn forget_notify_failure(&mut self, target: &str) {
+        let mut deliveries = self.notices.deliveries.iter_mut();
+        if let Some(delivery) = deliveries.find(|delivery| delivery.target == target) {
+            (delivery.failure, delivery.refused) = (None, None);
+        }
+    }
+
     /// Makes all targets new. The numbers of notices continue, so that a late result is not taken for a new one.
     pub(crate) fn forget_notices(&mut self) {
         *self.notices = StoredNotices {
