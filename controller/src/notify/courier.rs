@@ -25,12 +25,24 @@ const REASON_INTERVAL: Duration = Duration::from_secs(600);
 /// The leader's list of problems.
 pub(super) type Lists = watch::Receiver<Option<Arc<ProblemList>>>;
 
+pub(super) type Settings = (NotifyTarget, NotifyCredentials);
+
+/// Whether the pause after a failed attempt to send `notice` with `settings` ends early. A successful test ends it, and so
+/// do another message and other settings.
+pub(super) fn is_retry_due(state: &State, name: &str, notice: u64, settings: &Settings) -> bool {
+    let delivery = state.delivery(name);
+    delivery.is_none_or(|delivery| delivery.failure.is_none() || delivery.pending != notice)
+        || settings_of(state, name).as_ref() != Some(settings)
+}
+
 pub(super) struct Courier {
     consensus: Consensus,
     sender: NotifySender,
     lists: Lists,
     name: String,
     joined: u64,
+    /// The settings of the last attempt to send a message.
+    tried: Option<Settings>,
     backoff: Backoff,
     recorded_at: Option<Instant>,
 }
@@ -49,6 +61,7 @@ impl Courier {
             lists,
             name,
             joined,
+            tried: None,
             backoff: Backoff::default(),
             recorded_at: None,
         }
@@ -73,6 +86,11 @@ impl Courier {
             Some((settings_of(state, &self.name)?, delivery.pending, message))
         };
         let (settings, notice, message) = self.consensus.wait_for(next).await;
+        if self.tried.as_ref() != Some(&settings) {
+            // The long pause and the recorded reason belong to the former settings.
+            (self.backoff, self.recorded_at) = (Backoff::default(), None);
+            self.tried = Some(settings.clone());
+        }
         let (target, credentials) = &settings;
         let outcome = self.sender.send(target, credentials, &message).await;
         if outcome.is_ok() {
@@ -89,12 +107,7 @@ impl Courier {
             Refusal::SomeRecipients => 0,
         });
         if let Some(pause) = self.record(notice, outcome, refused).await {
-            // A successful test ends the pause, and so do another message and other settings.
-            let is_due = |state: &State| {
-                let delivery = state.delivery(&self.name);
-                delivery.is_none_or(|delivery| delivery.failure.is_none() || delivery.pending != notice)
-                    || settings_of(state, &self.name).as_ref() != Some(&settings)
-            };
+            let is_due = |state: &State| is_retry_due(state, &self.name, notice, &settings);
             self.consensus.wait_until(pause, is_due).await;
         }
     }

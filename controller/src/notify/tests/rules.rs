@@ -6,6 +6,8 @@ use drover_proto::v1::{CreateVm, FailOverVm, HostDown, PlaceVm, RestartPolicy, S
 use drover_state::notifications::PROBLEMS_OF_KIND_MAX;
 
 use super::{World, statuses, summaries};
+use crate::notify::courier::is_retry_due;
+use crate::notify::sender::settings_of;
 use crate::reconcile::tests_support::vm_spec;
 
 const NOTHING: [&str; 0] = [];
@@ -216,6 +218,19 @@ fn a_repaired_target_gets_the_failovers_that_it_has_missed() {
         world.away.clear();
         assert_eq!(world.after(HOUR), ["Began host/host1, Happened vm/host1-0"]);
     }
+}
+
+#[test]
+fn new_settings_end_the_pause_before_a_retry() {
+    let mut world = with_failing_target();
+    let notice = world.state.delivery("ops").unwrap().pending;
+    let tried = settings_of(&world.state, "ops").unwrap();
+    world.change_url("ops", &tried.0.url, true);
+    assert!(!is_retry_due(&world.state, "ops", notice, &tried));
+    world.change_url("ops", "https://hooks.example.com/new", true);
+    assert!(is_retry_due(&world.state, "ops", notice, &tried));
+    let tried = settings_of(&world.state, "ops").unwrap();
+    assert!(!is_retry_due(&world.state, "ops", notice, &tried));
 }
 
 #[test]

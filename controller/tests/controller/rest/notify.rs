@@ -5,7 +5,8 @@ use std::sync::{Arc, Mutex};
 use axum::Router;
 use axum::http::header::AUTHORIZATION;
 use axum::http::{HeaderMap, Method, StatusCode, Uri};
-use drover_proto::v1::Role;
+use drover_proto::v1::command::Kind;
+use drover_proto::v1::{Command, NoticeItem, RecordNotice, Role};
 use serde_json::{Value, json};
 use tokio::net::TcpListener;
 
@@ -13,7 +14,7 @@ use super::log::Log;
 use crate::support::http::Http;
 use crate::support::{Cluster, patient, until};
 
-/// Receives webhooks. It refuses the path `/refuses`, and never answers the path `/hangs`.
+/// Receives webhooks. It refuses the paths `/refuses` and `/gone`, and never answers the path `/hangs`.
 pub struct Receiver {
     pub origin: String,
     /// The method, path and authorization of each test message and heartbeat.
@@ -35,6 +36,7 @@ impl Receiver {
                 match uri.path() {
                     "/hangs" => std::future::pending().await,
                     "/refuses" => (StatusCode::FORBIDDEN, "channel is archived"),
+                    "/gone" => (StatusCode::GONE, "channel is deleted"),
                     _ => (StatusCode::OK, "ok"),
                 }
             }
@@ -124,6 +126,53 @@ async fn valid_change_is_stored_without_a_test_on_request() {
 
     let tested = admin.post("/notify-targets/chat/test", json!({})).await;
     assert!(tested.text.contains("channel is archived"), "{tested:?}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn missed_message_is_retried_with_each_new_address() {
+    let (cluster, receiver) = (Cluster::start(1, &patient()).await, Receiver::start().await);
+    let admin = Http::with_role(&cluster, 0, Role::Admin).await;
+    let (node, path) = (cluster.node(0), "/notify-targets/chat");
+    let delivery = || node.read(|state| state.delivery("chat").cloned());
+    admin.post(path, receiver.at("/hook")).await.done();
+    let mut change = receiver.at("/refuses");
+    change["skip_test"] = json!(true);
+    admin.patch(path, change.clone()).await.done();
+    let added = until("the target has a position", delivery).await;
+
+    let failover = NoticeItem {
+        kind: "vm_failover".into(),
+        subject: "vm/web".into(),
+        title: "VM web has failed over".into(),
+        count: 1,
+        event: added.last_event + 1,
+        ..NoticeItem::default()
+    };
+    let notice = RecordNotice {
+        after: added.joined,
+        happened: vec![failover],
+        ..RecordNotice::default()
+    };
+    let command = Command {
+        caller: "leader".into(),
+        kind: Some(Kind::RecordNotice(notice)),
+        ..Command::default()
+    };
+    drover_state::into_result(cluster.propose(command).await).unwrap();
+    let failure = |reason: &str| {
+        delivery()?
+            .failure
+            .filter(|failure| failure.message.contains(reason))
+    };
+    until("the first reason", || failure("channel is archived")).await;
+    change["url"] = receiver.at("/gone")["url"].clone();
+    admin.patch(path, change).await.done();
+    until("the second reason", || failure("channel is deleted")).await;
+
+    admin.patch(path, receiver.at("/hook")).await.done();
+    let caught_up = || delivery().filter(|delivery| delivery.delivered > added.joined);
+    let repaired = until("the message is delivered", caught_up).await;
+    assert_eq!((repaired.joined, repaired.failure), (added.joined, None));
 }
 
 #[tokio::test(flavor = "multi_thread")]
