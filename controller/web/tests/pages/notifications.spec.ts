@@ -67,6 +67,23 @@ test("a failing target is tested, changed without its secrets, and removed", asy
   ]);
 });
 
+test("only an existing target can be saved without a test", async ({ page }) => {
+  const sent: unknown[] = [];
+  await serve(page);
+  await onChange(page, "PATCH /notify-targets/chat", (body) => {
+    sent.push(body);
+    return chatTarget;
+  });
+  await page.goto("/notifications");
+  await click(page, "Change chat");
+  await page.getByLabel("Send no test").check();
+  await submit(page, "Save");
+  expect(sent).toEqual([expect.objectContaining({ url: chatTarget.url, skip_test: true })]);
+  await click(page, "Add a target");
+  await expect(page.getByLabel("Recipients")).toBeVisible();
+  await expect(page.getByLabel("Send no test")).toHaveCount(0);
+});
+
 test("a silence is added, and another is ended", async ({ page }) => {
   const sent: unknown[] = [];
   await serve(page);

@@ -4,7 +4,7 @@ import { change } from "../../api/client";
 import { touch } from "../../api/live";
 import type { NotifyTarget } from "../../api/types";
 import { FormDialog } from "../../parts/dialog";
-import { Choice, NameField, TextArea, TextField } from "../../parts/field";
+import { Check, Choice, NameField, TextArea, TextField } from "../../parts/field";
 import { Folded } from "../../parts/folded";
 import { type Form, useForm } from "../../parts/form";
 
@@ -25,6 +25,7 @@ interface Values {
   password: string;
   token: string;
   ca: string;
+  skipTest: boolean;
 }
 
 function valuesOf(target: NotifyTarget | null): Values {
@@ -44,6 +45,7 @@ function valuesOf(target: NotifyTarget | null): Values {
     password: "",
     token: "",
     ca: target?.ca_pem ?? "",
+    skipTest: false,
   };
 }
 
@@ -60,6 +62,7 @@ function bodyOf(values: Values) {
     severity,
     ca_pem: values.ca,
     ...(login !== "keep" && { credentials: credentials[login] }),
+    ...(values.skipTest && { skip_test: true }),
   };
   if (type === "mail") {
     const recipients = values.recipients
@@ -95,7 +98,7 @@ export function TargetDialog({ target, onClose }: { target: NotifyTarget | null;
   return (
     <FormDialog
       title={target ? `Target ${target.name}` : "Add a notification target"}
-      submit={target ? "Test and save" : "Test and add"}
+      submit={values.skipTest ? "Save" : target ? "Test and save" : "Test and add"}
       onSubmit={submit}
       onClose={onClose}
     >
@@ -141,6 +144,11 @@ export function TargetDialog({ target, onClose }: { target: NotifyTarget | null;
           {...field("ca")}
         />
       </Folded>
+      {target && (
+        <Check checked={values.skipTest} onValue={field("skipTest").onValue}>
+          Send no test, for example while the server is down
+        </Check>
+      )}
     </FormDialog>
   );
 }
