@@ -112,6 +112,18 @@ fn invalid_webhook_settings_are_refused() {
 }
 
 #[test]
+fn a_webhook_may_have_credentials_over_plain_http_like_a_backup_store() {
+    let token = NotifyCredentials {
+        token: "hunter2".into(),
+        ..anonymous()
+    };
+    let target = webhook_target("http://chat.example.com/hook");
+    for credentials in [token, login()] {
+        assert_eq!(validate(&target, &credentials), Ok(()));
+    }
+}
+
+#[test]
 fn mail_defaults_follow_the_port_and_the_login() {
     let address = NotifyCredentials {
         username: "ann@example.org".into(),
