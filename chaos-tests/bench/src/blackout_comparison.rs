@@ -95,8 +95,8 @@ mod tests {
     #[test]
     fn failed_migrations_are_counted_and_left_out_of_the_ratio() {
         let runs = vec![
-            Run::failed(1, Side::Ours, &anyhow::anyhow!("aborted")),
-            Run::example(2, Side::Ours, 3000.0),
+            Run::failed(0, Side::Ours, &anyhow::anyhow!("aborted")),
+            Run::example(1, Side::Ours, 3000.0),
         ];
         let comparison = BlackoutComparison::of(&summary(&[1000.0, 2000.0]), &Summary::new(&PLAIN, 2, runs));
         assert_eq!(comparison.blackout_ratio, Some(1.5));

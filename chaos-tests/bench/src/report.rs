@@ -149,7 +149,10 @@ impl Report {
         for &(name, ours_ms, qemu_ms) in rows {
             let mut runs = vec![Run::example(1, Side::Ours, ours_ms)];
             runs.extend(qemu_ms.map(|total_ms| Run::example(1, Side::Qemu, total_ms)));
-            report.add(Summary::new(&workload::named(name).unwrap(), 1, runs));
+            let mut references = workload::ALL.into_iter().filter_map(|one| one.reference.copied());
+            let reference = references.find(|one| one.name == name);
+            let found = reference.unwrap_or_else(|| workload::named(name).unwrap());
+            report.add(Summary::new(&found, 1, runs));
         }
         report
     }
