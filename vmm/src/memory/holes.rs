@@ -195,14 +195,31 @@ mod tests {
         assert_eq!(super::allocated_pages(memory.file(), 512, 512), 0);
     }
 
+    /// A filter that makes `calls` fail with `ENOSYS`.
+    fn refusing(calls: &[libc::c_long]) -> BpfProgram {
+        let refused = calls.iter().map(|&call| (call, Vec::new())).collect();
+        let errno = SeccompAction::Errno(libc::ENOSYS.unsigned_abs());
+        let filter = SeccompFilter::new(refused, SeccompAction::Allow, errno, TargetArch::x86_64);
+        BpfProgram::try_from(filter.unwrap()).unwrap()
+    }
+
+    #[test]
+    fn memory_counts_as_touched_if_a_query_fails() {
+        for call in [CACHESTAT, libc::SYS_lseek] {
+            let memory = Memory::new(1 << 20, false).unwrap();
+            let query = move || {
+                apply_filter(&refusing(&[call])).unwrap();
+                memory.touched_ranges().len()
+            };
+            assert_eq!(std::thread::spawn(query).join().unwrap(), 1, "call {call}");
+        }
+    }
+
     #[test]
     fn without_cachestat_discarded_pages_are_not_read() {
         let memory = Memory::new(1 << 20, false).unwrap();
         memory.write_pages(40, &[7; PAGE_SIZE]).unwrap();
-        let refused = [CACHESTAT, libc::SYS_pread64].map(|call| (call, Vec::new()));
-        let errno = SeccompAction::Errno(libc::ENOSYS.unsigned_abs());
-        let filter = SeccompFilter::new(refused.into(), SeccompAction::Allow, errno, TargetArch::x86_64);
-        let program = BpfProgram::try_from(filter.unwrap()).unwrap();
+        let program = refusing(&[CACHESTAT, libc::SYS_pread64]);
         // The filter ends with its thread.
         let discard = move || {
             apply_filter(&program).unwrap();

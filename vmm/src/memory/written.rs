@@ -106,7 +106,8 @@ mod tests {
     use crate::memory::reclaim::release_pages;
 
     const PIECES: u64 = 8;
-    const PIECE_PAGES: u64 = 128;
+    /// A whole huge page, because some hosts give those to every memfd.
+    const PIECE_PAGES: u64 = backing::HUGE_PAGE / PAGE;
 
     /// Memory with small pieces, in which a page's address follows from its number.
     fn small_pieces() -> Memory {
