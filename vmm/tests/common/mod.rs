@@ -67,7 +67,8 @@ pub fn empty_vm(vcpus: u32) -> Vm {
     empty_vm_of(vcpus, MEMORY_MIB)
 }
 
-fn empty_vm_of(vcpus: u32, memory_mib: u64) -> Vm {
+/// The same with more memory.
+pub fn empty_vm_of(vcpus: u32, memory_mib: u64) -> Vm {
     Vm::build(Shape {
         vcpus,
         memory_bytes: memory_mib << 20,

@@ -14,6 +14,7 @@ use drover_vmm::cpu::arch_capabilities::ARCH_CAPABILITIES;
 use drover_vmm::cpu::clock::Away;
 use drover_vmm::cpu::host::HostCpu;
 use drover_vmm::cpu::{features, kvmclock};
+use drover_vmm::memory::{HOLE_END, HOLE_START, holes};
 use drover_vmm::save;
 use drover_vmm::sys::caps;
 use drover_vmm::sys::time::{NS_PER_S, boottime_ns};
@@ -21,7 +22,8 @@ use drover_vmm::vm::Vm;
 
 use crate::common;
 use crate::common::{
-    PATIENCE, assert_intact, await_console, empty_vm, has_seconds, probe_vm, probe_vm_of, seconds,
+    PATIENCE, assert_intact, await_console, empty_vm, empty_vm_of, has_seconds, probe_vm, probe_vm_of,
+    seconds,
 };
 
 const FOREVER: u64 = u64::MAX;
@@ -297,6 +299,55 @@ fn the_final_fetch_finds_a_write_in_the_slot_after_an_untouched_one() {
     vm.memory().write_pages(last, &[1; 4096]).unwrap();
     vm.fetch_final_dirty(&mut dirty).unwrap();
     assert_eq!(dirty.next_pages(&mut 0, 100), [last]);
+}
+
+/// A VM that counts in the first page of its second slot, which nothing has accessed yet.
+fn vm_counting_above_the_hole() -> Vm {
+    /// [`COUNT_FOR_EVER`] in 64-bit code.
+    const CODE: [u8; 9] = [0xff, 0x04, 0x25, 0, 0, 0x20, 0, 0xeb, 0xf7];
+    /// The offset of the counter's entry in the page tables, the second of the first directory.
+    const ENTRY: usize = 2 * 4096 + 8;
+    const PRESENT_WRITABLE_LARGE: u64 = 0x83;
+    let vm = empty_vm_of(1, (HOLE_START >> 20) + 2);
+    let mut tables = boot::start::page_tables();
+    tables[ENTRY..ENTRY + 8].copy_from_slice(&(HOLE_END | PRESENT_WRITABLE_LARGE).to_le_bytes());
+    vm.memory()
+        .write_pages(boot::PAGE_TABLES / 4096, &tables)
+        .unwrap();
+    let mut code = vec![0; 4096];
+    code[..CODE.len()].copy_from_slice(&CODE);
+    vm.memory().write_pages(CODE_PAGE, &code).unwrap();
+    let entry = CODE_PAGE * 4096;
+    vm.boot(&[], Entry::Linux64 { entry }).unwrap();
+    vm
+}
+
+#[test]
+fn a_vcpus_write_to_a_slot_that_was_skipped_is_found() {
+    needs_kvm!();
+    let page = HOLE_START / 4096;
+    for read_log in [Vm::peek_dirty, Vm::fetch_dirty, Vm::fetch_final_dirty] {
+        let vm = vm_counting_above_the_hole();
+        let memory = vm.memory();
+        let is_touched = || memory.touched_ranges().iter().any(|range| range.first == page);
+        vm.start_dirty_log().unwrap();
+        let mut dirty = PageSet::empty(memory.pages());
+        vm.fetch_dirty(&mut dirty).unwrap();
+        assert!(!dirty.contains(page));
+        let has_cachestat = holes::is_known_hole(memory.file(), page, 1);
+        assert_eq!(is_touched(), !has_cachestat);
+        vm.resume(FOREVER);
+        let (began, mut content) = (Instant::now(), [0_u8; 4096]);
+        while content[..4] == [0; 4] {
+            assert!(began.elapsed() < PATIENCE, "the guest does not count");
+            std::thread::yield_now();
+            // Through the file, so that only the vCPU allocates the page.
+            memory.read_file(page, &mut content).unwrap();
+        }
+        vm.pause();
+        read_log(&vm, &mut dirty).unwrap();
+        assert!(dirty.contains(page) && is_touched());
+    }
 }
 
 /// More than is protected again in one call.
