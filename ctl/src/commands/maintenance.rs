@@ -231,9 +231,11 @@ pub async fn run(mut session: Session, command: &MaintenanceCommand) -> Result<(
         ended = all => ended?,
     }
     std::fs::remove_file(&noted.path).map_err(|error| CliError::io(noted.path.display(), &error))?;
-    session
-        .out
-        .done(&hosts, &format!("all {} hosts are done", hosts.len()))
+    let sentence = match &hosts[..] {
+        [host] => format!("{host} is done"),
+        all => format!("all {} hosts are done", all.len()),
+    };
+    session.out.done(&hosts, &sentence)
 }
 
 /// Plans each drain as if it were the first one.

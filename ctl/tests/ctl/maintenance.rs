@@ -38,7 +38,7 @@ fn a_maintenance_run_takes_only_the_hosts_with_the_label() {
         "{none:?}"
     );
     let ended = maintenance_run(&fake, "--label rack=a", "echo $DROVER_HOST");
-    assert_eq!(ended.stdout, "host1\nall 1 hosts are done\n", "{ended:?}");
+    assert_eq!(ended.stdout, "host1\nhost1 is done\n", "{ended:?}");
 }
 
 #[test]
