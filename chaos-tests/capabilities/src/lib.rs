@@ -134,6 +134,8 @@ capabilities! {
     Mmdebstrap = "mmdebstrap",
     /// Archives with the stored data of all releases.
     ReleasedData = "released-data",
+    /// An archive with the programs of the release whose packages are upgraded.
+    ReleasedPrograms = "released-programs",
     /// The programs that build and install Debian packages.
     Dpkg = "dpkg",
     /// systemd, and the programs that boot it in a container.
@@ -220,6 +222,7 @@ impl Capability {
             Self::RcloneS3 => programs::rclone_s3(),
             Self::Mmdebstrap => installed(&["mmdebstrap"], "mmdebstrap"),
             Self::ReleasedData => releases::all_data(),
+            Self::ReleasedPrograms => releases::packaged_programs().map(drop),
             Self::Dpkg => programs::dpkg(),
             Self::Systemd => programs::systemd(),
             Self::Node => programs::node((18, 0)),

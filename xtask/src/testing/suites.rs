@@ -433,9 +433,10 @@ pub const SUITES: &[Suite] = &[
     Suite {
         name: "packages",
         tier: Tier::Rotating,
-        minutes: 5,
+        minutes: 6,
         content: Content::Tests(&[
             cluster!("installed::", Guest),
+            cluster!("package_upgrade::", Guest).timeout_minutes(16),
             cluster!("quickstart::", Guest).timeout_minutes(16),
         ]),
     },

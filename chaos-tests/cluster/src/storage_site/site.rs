@@ -9,6 +9,7 @@ use drover_capabilities::Capability;
 use drover_emulated_host::cache_dir;
 use drover_vmm_config::served::DiskName;
 use serde_json::Value;
+use tempfile::TempDir;
 
 use super::shell::{Shell, await_state, items, log};
 use super::writer::{VOLUME_MIB, Writer};
@@ -83,21 +84,34 @@ impl Site {
             "{}",
             String::from_utf8_lossy(&staged.stderr)
         );
-        log(&format!("booting the machines in {}", folder.path().display()));
-        let site = Self {
-            writers: Vec::new(),
-            lab: Lab::start(folder, &NODES.map(|node| (node, address(node)))),
-            has_kvm: Capability::Kvm.missing().is_none(),
-        };
+        let site = Self::start(folder);
         site.on_all(site.preparation());
         site
     }
 
+    /// Boots machines without Ceph, spare disks or Drover's packages.
+    pub fn boot_bare(binaries: &Path, probe: &Path) -> Self {
+        let site = Self::start(Lab::new_folder(binaries, probe));
+        if !site.has_kvm {
+            site.on_all(include_str!("without-kvm.sh"));
+        }
+        site
+    }
+
+    fn start(folder: TempDir) -> Self {
+        log(&format!("booting the machines in {}", folder.path().display()));
+        Self {
+            writers: Vec::new(),
+            lab: Lab::start(folder, &NODES.map(|node| (node, address(node)))),
+            has_kvm: Capability::Kvm.missing().is_none(),
+        }
+    }
+
     pub(super) fn preparation(&self) -> &'static str {
         if self.has_kvm {
-            "sh prepare.sh with-kvm"
+            "sh prepare.sh"
         } else {
-            "sh prepare.sh without-kvm"
+            "sh prepare.sh; sh without-kvm.sh"
         }
     }
 

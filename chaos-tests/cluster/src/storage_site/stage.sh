@@ -17,7 +17,7 @@ for file in $programs; do
   mkdir -p "$folder/programs/usr/${file%/*}"
   ln "$built/${file##*/}" "$folder/programs/usr/$file"
 done
-cp "$here/prepare.sh" "$here/ssh.sh" "$folder/installed/"
+cp "$here/prepare.sh" "$here/ssh.sh" "$here/without-kvm.sh" "$folder/installed/"
 
 exec 9> "$cache/lock"
 flock 9

@@ -41,6 +41,7 @@ mod migration_port;
 mod moving_disks;
 mod networks;
 mod operations;
+mod package_upgrade;
 mod packaged;
 mod post_copy;
 mod power_cuts;

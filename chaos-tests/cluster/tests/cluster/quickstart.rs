@@ -72,7 +72,8 @@ pub fn type_section(lab: &Lab, heading: &str, token: &str) -> String {
     all
 }
 
-fn make_packages(lab: &Lab, xtask: &Path, out: &str, revision: &str) {
+/// Packs the tests' programs into the folder `out` of the machines' working folder.
+pub fn make_packages(lab: &Lab, xtask: &Path, out: &str, revision: &str) {
     let made = Command::new(xtask)
         .args([
             "dist",
@@ -110,7 +111,7 @@ pub fn assert_refused(lab: &Lab, machine: &str, command: &str, why: &str) {
 }
 
 /// The VM's host and epoch, once it runs in `epoch` or a later one.
-fn await_running(lab: &Lab, epoch: u64) -> (String, u64) {
+pub fn await_running(lab: &Lab, epoch: u64) -> (String, u64) {
     let running = |said: &str| {
         let vm: Value = serde_json::from_str(said).ok()?;
         let found = (
@@ -126,7 +127,7 @@ fn await_running(lab: &Lab, epoch: u64) -> (String, u64) {
 }
 
 /// Waits for two more reports of the guest.
-fn await_reports(lab: &Lab) {
+pub fn await_reports(lab: &Lab) {
     let reports = |said: &str| said.matches("probe t=").count();
     let before = reports(&lab.await_on("node2", CONSOLE, |_| true));
     lab.await_on("node2", CONSOLE, |said| reports(said) >= before + 2);
