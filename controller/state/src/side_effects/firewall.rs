@@ -291,7 +291,9 @@ fn may_admit_impostors(change: Change<'_>, vms: &[Versions<'_>]) -> bool {
     let teams = teams_of(after);
     let is_novel = |&(old, new): &Versions<'_>| {
         new.is_some_and(|new| {
-            is_first_of_kind(change, &teams, new) || addresses::may_admit_impostor(change, &teams, old, new)
+            is_first_of_kind(change, &teams, new)
+                || ends_trust(change, &teams, new)
+                || addresses::may_admit_impostor(change, &teams, old, new)
         })
     };
     !teams.is_empty()
@@ -316,6 +318,22 @@ fn is_first_of_kind(change: Change<'_>, teams: &Teams<'_>, new: &Vm) -> bool {
     plugged_nics(new).any(|nic| {
         let network = Some(nic.network.as_str());
         (kinds.iter()).any(|kind| connected_vm(change.before, kind, network).is_none())
+    })
+}
+
+/// Whether a team had all VMs of one of the VM's policies, and does not have this one.
+fn ends_trust(change: Change<'_>, teams: &Teams<'_>, new: &Vm) -> bool {
+    let (before, labels) = (change.before, &spec_of(new).labels);
+    let policies = change.after.firewall_policies.selecting(labels);
+    policies.into_iter().any(|policy| {
+        let member = before.find_selected_vm(&policy.vms, None, |_| true);
+        let of_member = member.into_iter().flat_map(|vm| &spec_of(vm).labels);
+        let mut lacking =
+            of_member.filter(|label| teams.contains_key(label.as_str()) && !labels.contains(label));
+        lacking.any(|team| {
+            let is_foreign = |vm: &Vm| !spec_of(vm).labels.contains(team);
+            before.find_selected_vm(&policy.vms, None, is_foreign).is_none()
+        })
     })
 }
 

@@ -63,6 +63,12 @@ fn expect(c: &mut Cluster, kind: Kind, expected: &[(SideEffectKind, &str)]) -> S
     Vec::from_iter(effects.into_iter().map(|effect| effect.message)).join("\n")
 }
 
+/// Applies the command, and returns whether it reports an impostor.
+fn warns(c: &mut Cluster, kind: Kind) -> bool {
+    let effects = c.ok(kind).side_effects;
+    effects.iter().any(|effect| effect.kind() == PeerImpersonable)
+}
+
 fn read(c: &Cluster, name: &str, permissions: &Permissions) -> FirewallPolicy {
     let mut all = FirewallReader::new(&c.state, permissions).policies().into_iter();
     all.find(|policy| policy.name == name).unwrap()
@@ -176,10 +182,6 @@ fn a_teams_first_address_in_a_peers_block_is_reported() {
     c.ok(label("other", "team=red"));
     c.ok(create_policy(tier_policy("cache", &["tcp/6379 10.9.0.128/28"])));
     c.ok(set_tier("db", "cache"));
-    let warns = |c: &mut Cluster, kind: Kind| {
-        let effects = c.ok(kind).side_effects;
-        effects.iter().any(|effect| effect.kind() == PeerImpersonable)
-    };
     let readdress = |ip: &str| set_nic("other", |asked| asked.ip = Some(ip.into()));
     let mut create = create_with_nics("late", &["nat,ip=10.9.0.131"]);
     if let Kind::CreateVm(asked) = &mut create {
@@ -189,6 +191,31 @@ fn a_teams_first_address_in_a_peers_block_is_reported() {
     assert!(warns(&mut c.clone(), create.clone()));
     assert!(warns(&mut c, readdress("10.9.0.130")));
     assert!(!warns(&mut c, create));
+}
+
+#[test]
+fn a_team_that_is_given_a_vm_with_a_peers_address_is_reported() {
+    for (ip, declared) in [("10.9.0.99", None), ("10.9.0.61", Some("10.9.0.99"))] {
+        let mut c = cluster();
+        c.ok(create_red());
+        c.ok(label("other", "team=red"));
+        c.ok(create_with_nics("late", &[&format!("nat,ip={ip}")]));
+        if let Some(address) = declared {
+            c.ok(set_nic("late", |asked| asked.addresses = list(&[address])));
+        }
+        assert!(warns(&mut c, label("late", "team=red")), "{ip}");
+    }
+}
+
+#[test]
+fn a_team_that_no_longer_has_all_vms_of_a_policy_is_reported() {
+    let mut c = cluster();
+    c.ok(create_red());
+    c.ok(label("db", "team=red"));
+    c.ok(label("other", "team=red"));
+    assert!(!warns(&mut c, set_tier("other", "app")));
+    c.ok(create_with_nics("late", &["nat,ip=10.9.0.61"]));
+    assert!(warns(&mut c, set_tier("late", "db")));
 }
 
 #[test]

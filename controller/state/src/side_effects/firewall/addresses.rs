@@ -1,4 +1,4 @@
-//! Decides from indexes whether a VM's changed addresses can let a team pose as a peer.
+//! Decides from indexes whether the addresses of a changed VM can let a team pose as a peer.
 
 use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr};
@@ -13,10 +13,16 @@ use crate::state::index::VmBy;
 use crate::state::{State, spec_of};
 
 /// Whether the VM declares other addresses, gains or loses one that a NIC declares, or is its team's first VM in a peer's
-/// CIDR. Any other address is only one more of its kind in the network.
+/// CIDR. Any other address is only one more of its kind in the network. With other labels, all addresses count as new.
 pub(super) fn may_admit_impostor(change: Change<'_>, teams: &Teams<'_>, old: Option<&Vm>, new: &Vm) -> bool {
     let Change { before, after, .. } = change;
+    let is_relabelled = old.is_some_and(|old| spec_of(old).labels != spec_of(new).labels);
     let (had, has) = (assigned(old), assigned(Some(new)));
+    let kept = if is_relabelled {
+        BTreeSet::new()
+    } else {
+        &had & &has
+    };
     let is_first_in_block = |&(network, address): &(&str, Cidr)| {
         let subnet = (after.network(network)).and_then(|known| known.subnet.parse::<Cidr>().ok());
         // A team is in a block with the whole subnet from its first VM in the network on.
@@ -27,9 +33,12 @@ pub(super) fn may_admit_impostor(change: Change<'_>, teams: &Teams<'_>, old: Opt
                 .any(|label| teams.contains_key(label.as_str()) && !has_vm_in(before, label, network, *block))
         })
     };
-    declared(old) != declared(Some(new))
-        || (had.symmetric_difference(&has)).any(|&(network, address)| is_declared(after, network, address))
-        || has.difference(&had).any(is_first_in_block)
+    let declarations = declared(Some(new));
+    declared(old) != declarations
+        || is_relabelled && !declarations.is_empty()
+        || (had.difference(&kept).chain(has.difference(&kept)))
+            .any(|&(network, address)| is_declared(after, network, address))
+        || has.difference(&kept).any(is_first_in_block)
 }
 
 /// The VM's assigned addresses, each with its network.
