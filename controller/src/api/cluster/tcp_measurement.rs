@@ -8,6 +8,7 @@ use drover_proto::v1::{
     Host, MeasureTcpRequest, ReceiveTcpRequest, ReceiveTcpResponse, SendTcpRequest, TcpMeasurement,
 };
 use drover_proto::{ApiError, Code};
+use drover_state::State;
 use tokio::time::timeout;
 use tonic::Streaming;
 
@@ -32,7 +33,8 @@ pub(crate) async fn measure(call: Call, request: MeasureTcpRequest) -> Result<Tc
         return Err(ApiError::new(Code::InvalidArgument, message).field("to"));
     }
     let (sender, receiver) = (VmLocation::of_host(&from), VmLocation::of_host(&to));
-    let duration_ms = call.api.consensus.read(|state| state.settings().lease_ms) / LEASE_DIVISOR;
+    call.api.consensus.read(|state| check_path(state, &request))?;
+    let duration_ms = stream_ms(call.api.consensus.read(|state| state.settings().lease_ms));
 
     let mut receiving = agent(&call, &receiver)?;
     let reports = ask(
@@ -54,6 +56,20 @@ pub(crate) async fn measure(call: Call, request: MeasureTcpRequest) -> Result<Tc
     let last = next_report(&receiver, &mut reports).await?;
     last.measurement
         .ok_or_else(|| incomplete(&receiver, "measurement"))
+}
+
+fn stream_ms(lease_ms: u64) -> u64 {
+    lease_ms / LEASE_DIVISOR
+}
+
+/// Refuses a stream while migrations take the other link, because its figure would be that of another path.
+fn check_path(state: &State, request: &MeasureTcpRequest) -> Result<(), ApiError> {
+    let MeasureTcpRequest { from, to } = request;
+    if state.lost_migration_link(from, to).is_none() {
+        return Ok(());
+    }
+    let message = format!("migrations from {from} to {to} avoid a lost link; see `ctl host check`");
+    Err(ApiError::new(Code::HostUnreachable, message).field("to"))
 }
 
 fn reachable_host(call: &Call, field: &str, name: &str) -> Result<Host, ApiError> {
@@ -92,4 +108,45 @@ fn too_old(location: &VmLocation) -> ApiError {
 fn incomplete(receiver: &VmLocation, what: &str) -> ApiError {
     let message = format!("the agent on {} has reported no {what}", receiver.host);
     ApiError::new(Code::Internal, message)
+}
+
+#[cfg(test)]
+mod tests {
+    use drover_proto::v1::command::Kind;
+    use drover_proto::v1::{HostSpec, LostLink, NoteHostLink};
+
+    use super::*;
+    use crate::reconcile::tests_support::{apply, cluster_with_keepers};
+
+    #[test]
+    fn a_stream_that_delays_all_heartbeats_leaves_a_quarter_of_the_lease() {
+        for lease_ms in [200, 2_000, 10_000, 3_600_000] {
+            let silence_ms = lease_ms / 2 + stream_ms(lease_ms);
+            assert_eq!(lease_ms - silence_ms, lease_ms / 4);
+        }
+    }
+
+    #[test]
+    fn no_stream_is_measured_on_a_link_that_migrations_avoid() {
+        let mut state = cluster_with_keepers(2);
+        for number in [1, 2] {
+            let known = state.host(&format!("host{number}")).unwrap().spec.clone();
+            let spec = HostSpec {
+                agent_addr: format!("10.0.0.{number}:7101"),
+                migration_ip: format!("10.0.0.{number}"),
+                second_ip: format!("10.1.0.{number}"),
+                ..known.unwrap()
+            };
+            apply(&mut state, Kind::RegisterHost(spec));
+        }
+        let request = MeasureTcpRequest {
+            from: "host1".to_owned(),
+            to: "host2".to_owned(),
+        };
+        for (lost, is_measured) in [(LostLink::Second, true), (LostLink::First, false)] {
+            let (host, lost) = ("host1".to_owned(), lost.into());
+            apply(&mut state, Kind::NoteHostLink(NoteHostLink { host, lost }));
+            assert_eq!(check_path(&state, &request).is_ok(), is_measured);
+        }
+    }
 }

@@ -30,7 +30,7 @@ impl State {
     }
 
     /// The link that carries the target's `migration_ip`, if a migration must avoid it. Other networks are not tracked.
-    pub(crate) fn lost_migration_link(&self, from: &str, to: &str) -> Option<LostLink> {
+    pub fn lost_migration_link(&self, from: &str, to: &str) -> Option<LostLink> {
         let (source, target) = (self.host(from)?, self.host(to).filter(|_| from != to)?);
         let ip: IpAddr = target.spec.as_ref()?.migration_ip.parse().ok()?;
         let mut links = agent_addrs(target)?
