@@ -9,20 +9,23 @@ use crate::failure::Result;
 
 /// Adds the stream's throughput to the finding of a migration, or the reason why it is missing. Neither changes the result.
 pub async fn compare(run: &Run, from: &str, to: &str, migration: Finding) -> Finding {
-    if migration.is_limited {
-        return migration.noting("plain TCP was not measured, because it would ignore that limit");
-    }
     let request = v1::MeasureTcpRequest {
         from: from.to_owned(),
         to: to.to_owned(),
     };
     let client = &run.session.client;
-    let measured = client.ask_with::<rpc::MeasureTcp>(request, RetryPolicy::default(), CHECK_TIMEOUT);
-    beside(migration, measured.await)
+    let measuring = client.ask_with::<rpc::MeasureTcp>(request, RetryPolicy::default(), CHECK_TIMEOUT);
+    beside(migration, measuring).await
 }
 
-fn beside(mut migration: Finding, measured: Result<v1::TcpMeasurement>) -> Finding {
-    match measured {
+async fn beside(
+    mut migration: Finding,
+    measuring: impl Future<Output = Result<v1::TcpMeasurement>>,
+) -> Finding {
+    if migration.is_limited {
+        return migration.noting("plain TCP was not measured, because it would ignore that limit");
+    }
+    match measuring.await {
         Ok(stream) => {
             let rate = stream.bytes.saturating_mul(1_000_000) / stream.duration_us.max(1);
             migration.figures.tcp_bytes_per_s = Some(rate);
@@ -34,13 +37,30 @@ fn beside(mut migration: Finding, measured: Result<v1::TcpMeasurement>) -> Findi
 
 #[cfg(test)]
 mod tests {
+    use std::future::ready;
+
     use drover_proto::{ApiError, Code};
 
     use super::*;
     use crate::commands::cluster::validate::report::{Figures, Outcome};
 
-    #[test]
-    fn a_migration_keeps_its_result_with_and_without_the_comparison() {
+    #[tokio::test]
+    async fn no_stream_is_sent_under_a_bandwidth_limit() {
+        for (mib_s, is_expected) in [(0, true), (100, false)] {
+            let mut is_sent = false;
+            let measuring = async {
+                is_sent = true;
+                Ok(v1::TcpMeasurement::default())
+            };
+            let found = beside(Finding::passed("").within_limits(&[("host1", mib_s)]), measuring).await;
+            assert_eq!(is_sent, is_expected);
+            assert_eq!(found.figures.tcp_bytes_per_s.is_some(), is_expected);
+            assert_eq!(found.message.contains("not measured"), !is_expected);
+        }
+    }
+
+    #[tokio::test]
+    async fn a_migration_keeps_its_result_with_and_without_the_comparison() {
         let figures = Figures::of_copy(1 << 30, 1_000, 7);
         let migration = || Finding::passed("").with(figures);
         let stream = v1::TcpMeasurement {
@@ -51,10 +71,10 @@ mod tests {
             tcp_bytes_per_s: Some(6 << 30),
             ..figures
         };
-        assert_eq!(beside(migration(), Ok(stream)).figures, expected);
+        assert_eq!(beside(migration(), ready(Ok(stream))).await.figures, expected);
 
         let too_old = ApiError::new(Code::ProtocolVersion, "the agent is too old");
-        let alone = beside(migration(), Err(too_old.into()));
+        let alone = beside(migration(), ready(Err(too_old.into()))).await;
         assert_eq!((alone.result, alone.figures), (Outcome::Passed, figures));
         assert_eq!(alone.message, "plain TCP was not measured: the agent is too old");
     }
