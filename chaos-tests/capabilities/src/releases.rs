@@ -1,6 +1,7 @@
 //! The released versions from which upgrades are tested.
 
 use std::ffi::OsString;
+use std::process::Command;
 
 /// The commit and the feature level of each release.
 pub const RELEASES: [(&str, u32); 4] = [("3565a7c", 0), ("b52a7ac", 1), ("2d92bb1", 2), ("f381987", 3)];
@@ -8,10 +9,18 @@ pub const RELEASES: [(&str, u32); 4] = [("3565a7c", 0), ("b52a7ac", 1), ("2d92bb
 /// The release whose packages a test upgrades.
 pub const PACKAGED: (&str, u32) = RELEASES[3];
 
-/// The path of an archive with the programs of [`PACKAGED`], or why there is none.
+/// The path of an archive with the programs of [`PACKAGED`], or why they cannot be packed. Their units come from Git's history.
 pub fn packaged_programs() -> Result<OsString, String> {
-    let variable = format!("DROVER_ARCHIVE_{}", PACKAGED.0);
-    std::env::var_os(&variable).ok_or_else(|| format!("{variable} is not set"))
+    let commit = PACKAGED.0;
+    let variable = format!("DROVER_ARCHIVE_{commit}");
+    let archive = std::env::var_os(&variable).ok_or_else(|| format!("{variable} is not set"))?;
+    let found = Command::new("git")
+        .args(["-C", env!("CARGO_MANIFEST_DIR"), "cat-file", "-e", commit])
+        .output();
+    match found {
+        Ok(output) if output.status.success() => Ok(archive),
+        _ => Err(format!("this copy of the repository lacks the commit {commit}")),
+    }
 }
 
 /// The path of an archive with the stored data of a release, if the environment names one.
