@@ -1383,7 +1383,7 @@ export interface paths {
         head?: never;
         /**
          * Change the settings or the credentials of a notification target
-         * @description The leader first tests the new settings, as for a new target, unless only the severity changes.
+         * @description The leader first tests the new settings, as for a new target, unless `skip_test` is set or only the severity changes.
          */
         patch: operations["change_notify_target"];
         trace?: never;
@@ -6203,6 +6203,8 @@ export interface components {
              */
             heartbeat_ms?: number | null;
             severity?: components["schemas"]["NotifySeverity"] | null;
+            /** @description Store a change without a test, for example while the server is down. Not for a new target. Default: false. */
+            skip_test?: boolean | null;
             smtp_security?: components["schemas"]["SmtpSecurity"] | null;
             /** @description Host and port of the mail server. Required for mail. */
             smtp_server?: string | null;
