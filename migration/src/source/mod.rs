@@ -300,7 +300,11 @@ impl<'env, S: Stream + 'env, D: Dial<S>> Driver<'_, 'env, S, D> {
             if matches!(action, Action::FetchDirty | Action::PeekDirty) {
                 self.lent_page_set = protocol.lend_page_set();
             }
-            if let Some(event) = self.execute(action) {
+            let failure = self.send_before(&action);
+            if failure.is_some() {
+                protocol.withdraw_pause();
+            }
+            if let Some(event) = failure.or_else(|| self.execute(action)) {
                 if self.control.post_copy_requested() {
                     protocol.request_post_copy();
                 }
@@ -322,7 +326,8 @@ impl<'env, S: Stream + 'env, D: Dial<S>> Driver<'_, 'env, S, D> {
         }
     }
 
-    fn execute(&mut self, action: Action) -> Option<Event> {
+    /// Sends the description and the changed blocks that are due before `action`. Returns an event only for a failure.
+    fn send_before(&mut self, action: &Action) -> Option<Event> {
         // An upgrade has no dirty log, and begins by reporting its switchover.
         if matches!(action, Action::StartLog | Action::Report(_))
             && std::mem::take(&mut self.must_describe_cpu)
@@ -331,9 +336,11 @@ impl<'env, S: Stream + 'env, D: Dial<S>> Driver<'_, 'env, S, D> {
             return Some(failure);
         }
         let stream = &mut self.sender.stream;
-        if let Err(error) = self.changed_blocks.send_before(&action, self.vm, stream) {
-            return Some(self.on_stream_error(error));
-        }
+        let sent = self.changed_blocks.send_before(action, self.vm, stream);
+        sent.err().map(|error| self.on_stream_error(error))
+    }
+
+    fn execute(&mut self, action: Action) -> Option<Event> {
         match action {
             Action::PausePoint(point) => pause_point(point),
             Action::YieldCpu => thread::sleep(YIELD_TIME),

@@ -247,10 +247,8 @@ impl SourceProtocol {
     pub fn handle(&mut self, now: Duration, event: Event) -> Vec<Action> {
         match (self.state, event) {
             (State::Ended, _) => Vec::new(),
-            (state, Event::Cancelled) => {
-                if state == State::Pausing {
-                    self.blackout = None;
-                }
+            (_, Event::Cancelled) => {
+                self.withdraw_pause();
                 self.fail_and_notify(ApiError::new(Code::Cancelled, "the migration was cancelled"))
             }
             (_, Event::VmFailed(fault)) => self.fail_and_notify(fault),
@@ -338,6 +336,14 @@ impl SourceProtocol {
     /// Passes on [`crate::vm::SourceVm::dirty_ranges`] for the set of the next event.
     pub(super) fn set_dirty_ranges(&mut self, ranges: Option<Vec<Run>>) {
         self.queue.set_dirty_ranges(ranges);
+    }
+
+    /// Called before a failure is handled that has kept the remaining actions from running. If the pause was among them,
+    /// the VM still runs.
+    pub(super) fn withdraw_pause(&mut self) {
+        if self.state == State::Pausing {
+            self.blackout = None;
+        }
     }
 
     /// Whether the VM was, or may have been, paused.

@@ -71,6 +71,8 @@ pub struct Inner {
     pub whole_state_time: Option<Duration>,
     /// The descriptions of the CPU that this VM has given or got.
     pub descriptions: Vec<Vec<u8>>,
+    /// The first updates of its disks' changed blocks.
+    pub changed_blocks: Vec<Vec<u8>>,
 }
 
 /// The behaviour of `peek_dirty`.
@@ -140,6 +142,7 @@ impl FakeVm {
             filled_pages: None,
             whole_state_time: None,
             descriptions: Vec::new(),
+            changed_blocks: Vec::new(),
         };
         Self {
             inner: Arc::new(Mutex::new(inner)),
@@ -297,6 +300,14 @@ impl SourceVm for FakeVm {
         assert_eq!(inner.pauses, 0, "the CPU is described before the pause");
         inner.descriptions.push(b"cpuid".to_vec());
         Ok(b"cpuid".to_vec())
+    }
+
+    fn sends_changed_blocks(&self) -> bool {
+        !self.lock().changed_blocks.is_empty()
+    }
+
+    fn changed_blocks(&self, _is_first: bool) -> Vec<Vec<u8>> {
+        std::mem::take(&mut self.lock().changed_blocks)
     }
 
     fn flush_disks(&self) -> Option<Duration> {

@@ -5,9 +5,10 @@ use std::net::Shutdown;
 use std::os::unix::net::UnixStream;
 use std::time::Duration;
 
-use drover_migration::codec::{self, HelloAck, Message};
+use drover_migration::codec::{self, HelloAck, Message, Refusal};
+use drover_migration::handshake::feature;
 use drover_migration::source::{self, Outcome};
-use drover_proto::Code;
+use drover_proto::{ApiError, Code};
 
 use crate::common::cluster::{Cluster, assert_moved, filled_vm_of, quiet, source_params, target_params};
 use crate::common::{FakeVm, Flaw};
@@ -78,5 +79,37 @@ fn an_older_target_gets_no_description_and_the_costs_of_the_whole_state_apply() 
             "{outcome:?}"
         );
         assert!(vm.lock().descriptions.is_empty());
+    }
+}
+
+#[test]
+fn an_upgrade_whose_description_or_changed_blocks_are_refused_reports_that_the_vm_runs() {
+    for features in [feature::CPU_DESCRIPTION, feature::CHANGED_BLOCKS] {
+        let (stream, mut target) = UnixStream::pair().unwrap();
+        let ack = Message::HelloAck(HelloAck {
+            version: 2,
+            features,
+            ..HelloAck::default()
+        });
+        let refusal = Message::Refusal(Refusal::from(&ApiError::new(Code::BadState, "refused")));
+        for (sequence, message) in [(0, ack), (1, refusal)] {
+            let mut frame = Vec::new();
+            codec::encode(&message, sequence, &mut frame).unwrap();
+            target.write_all(&frame).unwrap();
+        }
+        target.shutdown(Shutdown::Write).unwrap();
+        let (vm, mut stream) = (describing(FakeVm::new(4), Duration::ZERO), Some(stream));
+        // Large enough for the source to wait for an answer.
+        vm.lock().changed_blocks = vec![vec![1; 16 << 10]];
+        let params = source::Params {
+            local: true,
+            ..source_params(0, false)
+        };
+        let outcome = source::run(&vm, |_| Ok(stream.take().unwrap()), &params, &quiet());
+        assert!(
+            matches!(&outcome, Outcome::FailedRunning(fault) if fault.code == Code::BadState),
+            "{features:#x}: {outcome:?}"
+        );
+        assert_eq!(vm.lock().pauses, 0);
     }
 }
