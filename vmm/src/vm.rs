@@ -430,6 +430,11 @@ impl Vm {
         self.gate.await_running();
     }
 
+    /// See [`Gate::first_running_at`].
+    pub(crate) fn first_running_at(&self) -> Option<Instant> {
+        self.gate.first_running_at()
+    }
+
     /// Tells the guest that it was paused, so that its watchdogs do not report a hang. vCPUs must be parked.
     pub fn announce_pause(&self) {
         if !self.caps.kvmclock_ctrl {

@@ -106,6 +106,8 @@ struct State {
     vcpus: usize,
     /// Number of vCPUs that have reached `KVM_RUN` since the gate opened for a VM at rest.
     started: usize,
+    /// When all present vCPUs had reached `KVM_RUN` for the first time.
+    first_running_at: Option<Instant>,
     end: Option<GuestEnd>,
     /// The vCPUs that must not run, sorted. They have the highest IDs.
     absent: Vec<Arc<VcpuCell>>,
@@ -279,6 +281,9 @@ impl Gate {
         let mut state = self.state();
         state.started += 1;
         if state.starting() == 0 {
+            if state.wanted {
+                state.first_running_at.get_or_insert_with(Instant::now);
+            }
             self.changed.notify_all();
         }
     }
@@ -345,11 +350,14 @@ impl Gate {
             .wait_timeout_while(self.state(), limit, |state| state.starting() > 0);
         let late = waited.expect("no holder of the gate's lock panics").0.starting();
         if late > 0 {
-            warn!(
-                late,
-                "some vCPUs do not run yet, so their pause is longer than reported"
-            );
+            warn!(late, "some vCPUs are slow to start");
         }
+    }
+
+    /// When the last present vCPU first ran, or now if the guest has ended before that.
+    pub(crate) fn first_running_at(&self) -> Option<Instant> {
+        let state = self.state();
+        state.first_running_at.or(state.end.is_some().then(Instant::now))
     }
 
     fn leave(&self, end: Option<GuestEnd>) {
@@ -767,6 +775,23 @@ mod tests {
         gate.stop(&[]);
         gate.open(u64::MAX, &[]);
         assert_eq!(gate.state().started, 0, "the next resume counts again");
+    }
+
+    #[test]
+    fn a_vcpu_that_starts_after_the_wait_ends_the_first_resume() {
+        let gate = opened();
+        gate.note_started();
+        gate.note_started();
+        gate.await_running();
+        assert_eq!(gate.first_running_at(), None);
+        let after_wait = Instant::now();
+        gate.note_started();
+        let running_at = gate.first_running_at().unwrap();
+        assert!(running_at >= after_wait);
+        gate.stop(&[]);
+        gate.open(u64::MAX, &[]);
+        gate.note_started();
+        assert_eq!(gate.first_running_at(), Some(running_at));
     }
 
     #[test]

@@ -414,6 +414,30 @@ impl Machine {
         self.publish(&core);
     }
 
+    /// Ends the blackout of a received VM if its last vCPU has started. The grant waits for that only briefly, because it
+    /// delays lease renewals, so the receipt may follow later.
+    pub(super) fn end_blackout(&self, core: &mut Core) {
+        let Some(granted_at) = core.starting_since else {
+            return;
+        };
+        let Some(running_at) = self.built().first_running_at() else {
+            return;
+        };
+        core.starting_since = None;
+        core.running_since = Some((granted_at, running_at));
+        let incoming = core.migration.as_mut().filter(|migration| !migration.outgoing);
+        if let (Some(migration), Some(received)) = (incoming, core.received.take()) {
+            if migration.post_copy {
+                info!("the VM runs here while post-copy fetches its missing pages");
+            } else {
+                let receipt = received.finish(granted_at, running_at);
+                info!(?receipt, "the VM was received and is running");
+                migration.receipt = Some(receipt);
+            }
+        }
+        self.publish(core);
+    }
+
     /// Everything was received and verified.
     pub(crate) fn received(&self, received: Received) -> Result<(), ApiError> {
         let mut core = self.core();

@@ -85,6 +85,8 @@ struct Core {
     /// An engine's thread is running, perhaps for a migration that was aborted in the meantime.
     engine_busy: bool,
     received: Option<Received>,
+    /// For a received VM whose vCPUs do not all run yet: the time of its grant.
+    starting_since: Option<Instant>,
     /// For a received VM: the times of its grant, and of the start of its vCPUs.
     running_since: Option<(Instant, Instant)>,
     hotplug: hotplug::HotplugState,
@@ -225,6 +227,7 @@ impl Machine {
                 aborted_up_to: None,
                 engine_busy: false,
                 received: None,
+                starting_since: None,
                 running_since: None,
                 hotplug: hotplug::HotplugState::default(),
                 io_limits: config.slot_limits(),
@@ -469,6 +472,7 @@ impl Machine {
             core.balloon_report.update(Instant::now(), level);
         }
         self.expire_viewers(&core);
+        self.end_blackout(&mut core);
         self.apply_run_permission(&mut core);
     }
 
@@ -515,23 +519,11 @@ impl Machine {
             core.reboots.on_grant(request);
             Self::end_run_if_decided(&mut core);
             self.apply_run_permission(&mut core);
-            if core.running
-                && let Some(received) = core.received.take()
-            {
+            if core.running && core.received.is_some() && core.starting_since.is_none() {
+                core.starting_since = Some(granted_at);
                 self.built().await_running();
-                let running_at = Instant::now();
-                core.running_since = Some((granted_at, running_at));
-                if let Some(migration) = &mut core.migration {
-                    if migration.post_copy {
-                        info!("the VM runs here while post-copy fetches its missing pages");
-                    } else {
-                        let receipt = received.finish(granted_at, running_at);
-                        info!(?receipt, "the VM was received and is running");
-                        migration.receipt = Some(receipt);
-                    }
-                }
-                self.publish(&core);
             }
+            self.end_blackout(&mut core);
         }
         if starts_received {
             drover_failpoints::pause_point("target.running");

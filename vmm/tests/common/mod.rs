@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 use drover_capabilities::{Capability, require};
 use drover_pki::{ClusterCa, IdentityKind};
 use drover_proto::ApiError;
-use drover_proto::v1::{GrantRequest, MigrationOptions, StartOutgoingRequest, VmmInfo, VmmState};
+use drover_proto::v1::{GrantRequest, MigrationOptions, Receipt, StartOutgoingRequest, VmmInfo, VmmState};
 use drover_vmm::DEVICE_MODEL;
 use drover_vmm::boot;
 use drover_vmm::config;
@@ -234,6 +234,12 @@ pub fn await_info(machine: &Machine, what: &str, done: impl Fn(&VmmInfo) -> bool
 /// Waits for a state.
 pub fn await_state(machine: &Machine, state: VmmState) -> VmmInfo {
     await_info(machine, state.as_str_name(), |info| info.state() == state)
+}
+
+/// Waits for the receipt of a target that has its grant.
+pub fn await_receipt(machine: &Machine) -> Receipt {
+    let receipt = |info: &VmmInfo| info.migration.clone()?.receipt;
+    receipt(&await_info(machine, "receipt", |info| receipt(info).is_some())).unwrap()
 }
 
 /// The machine is the target of migration m1.

@@ -13,8 +13,8 @@ use drover_vmm::vm::{Shape, Vm};
 use vm_memory::{Bytes, GuestAddress};
 
 use crate::common::{
-    PATIENCE, World, assert_intact, await_console, await_info, await_state, grant, has_seconds, probe_vm,
-    seconds, text, usual_options,
+    PATIENCE, World, assert_intact, await_console, await_info, await_receipt, await_state, grant,
+    has_seconds, probe_vm, seconds, text, usual_options,
 };
 
 const FOREVER: u64 = u64::MAX;
@@ -79,13 +79,10 @@ pub fn upgrade(source: &Arc<Machine>, migration: &str, target: &Machine) -> Rece
     hand_over(source, migration, target);
     await_state(target, VmmState::Ready);
     assert_eq!(source.info().state(), VmmState::HandedOver);
-    let info = grant(target);
+    grant(target);
     outcome(source, migration, true);
     assert_eq!(source.info().state(), VmmState::Exited);
-    info.migration
-        .unwrap()
-        .receipt
-        .expect("a target that runs has its receipt")
+    await_receipt(target)
 }
 
 /// The file that its memory is.

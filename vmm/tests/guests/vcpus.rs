@@ -14,8 +14,8 @@ use drover_vmm::vm::Vm;
 use serde_json::{Value, json};
 
 use crate::common::{
-    World, assert_intact, await_console, await_info, await_state, empty_vm, grant, has_seconds, incoming_by,
-    listen_addr, probe_vm, seconds, send_with, text,
+    World, assert_intact, await_console, await_info, await_receipt, await_state, empty_vm, grant,
+    has_seconds, incoming_by, listen_addr, probe_vm, seconds, send_with, text,
 };
 use crate::crashes::ask;
 use crate::upgrade::{upgrade, waiting};
@@ -54,8 +54,8 @@ fn migrated(world: &World, source: &Arc<Machine>, size: impl FnOnce(&mut Value))
     };
     send_with(source, &id, listen_addr(&target), to, Some(options)).unwrap();
     await_state(&target, VmmState::Ready);
-    let receipt = grant(&target).migration.unwrap().receipt;
-    assert!(receipt.is_some(), "a target that runs has its receipt");
+    grant(&target);
+    await_receipt(&target);
     let committed = OutcomeRequest {
         migration: id,
         committed: true,
