@@ -135,6 +135,8 @@ capabilities! {
     /// Archives with the stored data of all releases.
     ReleasedData = "released-data",
     /// An archive with the programs of the release whose packages are upgraded.
+    ReleasedPackages = "released-packages",
+    /// The test runner has unpacked the programs of a release for this test.
     ReleasedPrograms = "released-programs",
     /// The programs that build and install Debian packages.
     Dpkg = "dpkg",
@@ -222,7 +224,8 @@ impl Capability {
             Self::RcloneS3 => programs::rclone_s3(),
             Self::Mmdebstrap => installed(&["mmdebstrap"], "mmdebstrap"),
             Self::ReleasedData => releases::all_data(),
-            Self::ReleasedPrograms => releases::packaged_programs().map(drop),
+            Self::ReleasedPackages => releases::packaged_programs().map(drop),
+            Self::ReleasedPrograms => releases::programs().map(drop),
             Self::Dpkg => programs::dpkg(),
             Self::Systemd => programs::systemd(),
             Self::Node => programs::node((18, 0)),

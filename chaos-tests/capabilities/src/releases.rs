@@ -1,6 +1,7 @@
 //! The released versions from which upgrades are tested.
 
 use std::ffi::OsString;
+use std::path::PathBuf;
 use std::process::Command;
 
 /// The commit and the feature level of each release.
@@ -26,6 +27,14 @@ pub fn packaged_programs() -> Result<OsString, String> {
 /// The path of an archive with the stored data of a release, if the environment names one.
 pub fn data_of(commit: &str) -> Option<OsString> {
     std::env::var_os(format!("DROVER_DATA_{commit}"))
+}
+
+/// The folder with the programs of the release that this test is about, or the reason why there is none.
+pub fn programs() -> Result<PathBuf, String> {
+    let why =
+        "DROVER_RELEASED is not set; `cargo xtask test` sets it if DROVER_ARCHIVE_<commit> names an archive";
+    let folder = std::env::var_os("DROVER_RELEASED").ok_or(why)?;
+    Ok(folder.into())
 }
 
 pub(crate) fn all_data() -> Result<(), String> {

@@ -59,7 +59,11 @@ impl Caged {
             caged(config);
             change(config);
         });
-        let process = Process::start_with(&config, command);
+        Self::connect(Process::start_with(&config, command), &config, epoch).await
+    }
+
+    /// Connects to a process that was started with the file `config`.
+    pub async fn connect(process: Process, config: &Path, epoch: u64) -> Self {
         let mut vmm = process.client().await;
         // Its socket is there before it is inside; it answers when it hears what is handed in.
         vmm.watch_info(WatchInfoRequest::default()).await.unwrap();
@@ -118,11 +122,21 @@ impl Caged {
     }
 
     pub async fn send(&mut self, migration: &str, target_addr: String, options: Option<MigrationOptions>) {
+        self.send_to("host2", migration, target_addr, options).await;
+    }
+
+    pub async fn send_to(
+        &mut self,
+        host: &str,
+        migration: &str,
+        target_addr: String,
+        options: Option<MigrationOptions>,
+    ) {
         let request = StartOutgoingRequest {
             disk_slots: Vec::new(),
             migration: migration.into(),
             target_addr,
-            target_host: "host2".into(),
+            target_host: host.into(),
             target_epoch: self.epoch + 1,
             options: options.or_else(usual_options),
         };

@@ -12,6 +12,11 @@ use hyper_util::rt::TokioIo;
 use tokio::net::UnixStream;
 use tonic::transport::{Channel, Endpoint};
 
+/// The VMM of this build.
+pub fn current_vmm() -> &'static Path {
+    Path::new(env!("CARGO_BIN_EXE_drover-vmm"))
+}
+
 /// A `drover-vmm` process, killed when dropped.
 pub struct Process {
     pub child: Child,
@@ -25,7 +30,16 @@ impl Process {
 
     /// With another log or environment.
     pub fn start_with(config: &Path, change: impl FnOnce(&mut Command) -> &mut Command) -> Self {
-        let mut command = Command::new(env!("CARGO_BIN_EXE_drover-vmm"));
+        Self::start_program(current_vmm(), config, change)
+    }
+
+    /// The same with another build of the VMM.
+    pub fn start_program(
+        program: &Path,
+        config: &Path,
+        change: impl FnOnce(&mut Command) -> &mut Command,
+    ) -> Self {
+        let mut command = Command::new(program);
         let child = change(command.arg("--config").arg(config)).spawn().unwrap();
         Self {
             child,

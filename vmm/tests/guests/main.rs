@@ -50,6 +50,7 @@ mod net;
 mod post_copy;
 mod process;
 mod reboot;
+mod released;
 mod sandbox;
 #[cfg(feature = "chaos")]
 mod sandbox_attempts;

@@ -10,8 +10,10 @@ use drover_capabilities::Capability;
 use super::binaries::{Test, property_seed};
 use super::job::{Job, Load};
 use super::process::Exited;
+use super::released;
 use super::suites::minutes;
 use super::summary::TestResult;
+use crate::Outcome;
 
 /// Programs that tests and daemons call, where this machine has them: busybox's are not enough.
 const TOOLS: [&str; 8] = [
@@ -67,8 +69,8 @@ pub fn job<'a>(target: &'a Path, test: &'a Test) -> Job<'a> {
     let job = Job::new(
         &format!("emulated {}", test.id),
         Load::Processor,
-        move |slot| match slot
-            .run(&command(target, test), TIMEOUT)
+        move |slot| match command(target, test)
+            .and_then(|command| slot.run(&command, TIMEOUT))
             .and_then(Exited::success)
         {
             Ok(output) => TestResult::of_output(&output, |capability| {
@@ -80,7 +82,8 @@ pub fn job<'a>(target: &'a Path, test: &'a Test) -> Job<'a> {
     job.needing(&[Capability::EmulatedHost])
 }
 
-fn command(target: &Path, test: &Test) -> Command {
+fn command(target: &Path, test: &Test) -> Outcome<Command> {
+    let release = released::offered_for(test).map(released::provide).transpose()?;
     let xtask = target.join("debug/xtask");
     let mut command = Command::new(target.join("debug/drover-emulated-host"));
     command.args(["run", "--memory", HOST_MEMORY_MIB]);
@@ -92,18 +95,18 @@ fn command(target: &Path, test: &Test) -> Command {
         command.arg("--copy").arg(file);
     }
     let (name, seed) = property_seed();
-    command.args([
-        "--",
-        "/bin/env",
-        &format!("{name}={seed}"),
-        "/bin/sh",
-        "-c",
-        SCRIPT,
-        "sh",
-    ]);
+    let mut variables = vec![format!("{name}={seed}")];
+    if let Some(folder) = release {
+        for program in ["drover-vmm", "probe"] {
+            command.arg("--copy").arg(folder.join(program));
+        }
+        variables.push(format!("DROVER_RELEASED={}", folder.display()));
+    }
+    command.args(["--", "/bin/env"]).args(variables);
+    command.args(["/bin/sh", "-c", SCRIPT, "sh"]);
     command.args([&test.binary.program, &test.binary.folder]);
     command.arg(&test.name).arg(xtask);
-    command
+    Ok(command)
 }
 
 /// The files that the test needs in the host.

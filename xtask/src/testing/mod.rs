@@ -269,7 +269,10 @@ fn native_jobs<'a>(tests: impl Iterator<Item = &'a Test>) -> Vec<Job<'a>> {
     for test in tests {
         match plan::place_of(SUITES, &test.id) {
             Some((_, entry)) if entry.prefix == UPGRADE.prefix => jobs.extend(released::jobs(test)),
-            Some((_, entry)) => jobs.push(test.job(*entry)),
+            Some((_, entry)) => jobs.push(match released::offered_for(test) {
+                Some(commit) => released::vmm_job(test, *entry, commit),
+                None => test.job(*entry),
+            }),
             None => {}
         }
     }

@@ -10,7 +10,7 @@ use drover_capabilities::releases::{RELEASES, data_of};
 
 use super::binaries::{Test, judge};
 use super::job::Job;
-use super::suites::{UPGRADE, minutes};
+use super::suites::{Entry, RELEASED_VMM, UPGRADE, minutes};
 use super::summary::TestResult;
 use crate::Outcome;
 use crate::artifacts::target_dir;
@@ -74,6 +74,23 @@ pub fn jobs(test: &Test) -> impl Iterator<Item = Job<'_>> {
     })
 }
 
+/// The release against whose VMM `test` runs, if it is such a test and the release's archive is offered.
+pub fn offered_for(test: &Test) -> Option<&'static str> {
+    let mut commits = RELEASES.into_iter().map(|(commit, _)| commit);
+    commits.find(|commit| {
+        test.id.starts_with(RELEASED_VMM) && test.id.ends_with(*commit) && archive_of(commit).is_some()
+    })
+}
+
+/// The job that runs a test of the VMM on this machine, with the programs of a release.
+pub fn vmm_job<'a>(test: &'a Test, entry: Entry, commit: &'static str) -> Job<'a> {
+    let job = Job::new(&test.id, entry.load, move |slot| match provide(commit) {
+        Ok(folder) => judge(slot, test.command().env("DROVER_RELEASED", folder), entry.timeout),
+        Err(why) => TestResult::Failed(why),
+    });
+    job.needing(&[Capability::Kvm])
+}
+
 /// How long the tests are asked to keep the versions mixed.
 fn mixed_time() -> Duration {
     let asked = std::env::var("DROVER_MIXED_MINUTES").unwrap_or_default();
@@ -109,7 +126,7 @@ fn extract(archive: &Path, folder: &Path) -> Outcome<()> {
 }
 
 /// The folder of the release's programs, which are unpacked or else built from the commit, once.
-fn provide(commit: &str) -> Outcome<PathBuf> {
+pub fn provide(commit: &str) -> Outcome<PathBuf> {
     // Tests run side by side, and must not replace each other's programs.
     static PROVIDED: Mutex<Vec<String>> = Mutex::new(Vec::new());
     let mut provided = PROVIDED.lock().unwrap_or_else(PoisonError::into_inner);

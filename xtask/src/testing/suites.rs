@@ -118,6 +118,9 @@ pub const IGNORED: [&str; 3] = [
 /// The tests that need the programs or the stored data of a released version.
 pub const UPGRADE: Entry = cluster!("released::").timeout_minutes(20);
 
+/// The prefix of the tests that need the VMM of a release. Each name ends with the release's commit.
+pub const RELEASED_VMM: &str = "drover-vmm::guests released::";
+
 /// The suites whose cluster tests keep their whole share of the machine even if they mostly wait: those that every run
 /// depends on, and those that starve their daemons on purpose.
 pub const SENSITIVE: [&str; 4] = ["cluster-core", "unit", "starved", "slow-disks"];
@@ -545,6 +548,7 @@ pub const SUITES: &[Suite] = &[
             "drover-vmm::guests vcpus::a_described_cpu_arrives_whole",
             "drover-vmm::guests vcpus::a_vm_with_128_possible_vcpus",
             "drover-vmm::guests vcpus::eight_working_vcpus",
+            RELEASED_VMM,
             "drover-vmm::guests net::a_guest_answers_echoes",
             "drover-vmm::guests process::an_agent_starts_watches",
             // Not every kernel without KVM has VLANs.

@@ -14,7 +14,7 @@ use crate::procedure::Procedure;
 use crate::quickstart::{assert_has, await_reports, await_running, make_packages, start_vm_without_disk};
 
 const NEEDS: [Capability; 8] = [
-    Capability::ReleasedPrograms,
+    Capability::ReleasedPackages,
     Capability::Systemd,
     Capability::Cgroup2,
     Capability::Tun,
