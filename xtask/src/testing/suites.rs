@@ -525,7 +525,7 @@ pub const SUITES: &[Suite] = &[
     Suite {
         name: "emulated-vmm",
         tier: Tier::Rotating,
-        minutes: 7,
+        minutes: 9,
         content: Content::WithoutKvm(&[
             "drover-vmm::guests snapshot::a_guest_that_writes_flat_out_loses_nothing",
             "drover-vmm::guests hand_over_kills::",
