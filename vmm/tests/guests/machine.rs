@@ -8,9 +8,9 @@ use drover_vmm::machine::Machine;
 
 use crate::common;
 use crate::common::{
-    PATIENCE, World, assert_intact, await_console, await_info, await_state, failure, flat_out, grant,
-    grant_for, has_seconds, incoming, incoming_by, listen_addr, seconds, send, send_by, send_with, slow_link,
-    text,
+    PATIENCE, World, assert_intact, await_console, await_info, await_receipt, await_state, failure, flat_out,
+    grant, grant_for, has_seconds, incoming, incoming_by, listen_addr, seconds, send, send_by, send_with,
+    slow_link, text,
 };
 
 #[test]
@@ -154,11 +154,7 @@ fn a_guest_moves_while_it_writes_and_runs_only_after_its_grant() {
         let before = seconds(&text(target.console()), "t").len();
         let info = grant(&target);
         assert_eq!(info.state(), VmmState::Running);
-        let receipt = info
-            .migration
-            .unwrap()
-            .receipt
-            .expect("a target that runs has its receipt");
+        let receipt = await_receipt(&target);
         let encoded = receipt
             .encoding
             .expect("a receipt says what was made of the pages");
@@ -222,8 +218,8 @@ fn a_guest_that_writes_faster_than_the_link_converges_by_a_throttle_and_is_as_fa
         0,
         "the throttle outlived the pause"
     );
-    let info = grant(&target);
-    let receipt = info.migration.unwrap().receipt.unwrap();
+    grant(&target);
+    let receipt = await_receipt(&target);
     println!("{before} pages a second before; {receipt:?}");
     assert!((1..=99).contains(&receipt.throttle_percent), "{receipt:?}");
     let seen = seconds(&text(target.console()), "t").len();
