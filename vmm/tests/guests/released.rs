@@ -59,16 +59,17 @@ async fn hand_over(source: &mut Caged, target: &mut Caged, migration: &str, host
     source.committed(migration).await;
 }
 
-/// Boots the release's probe on two vCPUs, and moves it to this VMM, to this VMM again, and back to the released one. Then
-/// upgrades that one in place.
+/// Boots the probe on two vCPUs of the released VMM, and moves it to this VMM, to this VMM again, and back. Then upgrades the
+/// released one in place.
+///
+/// The probe is today's. That of 3565a7c relies on the task state's port bitmap, which QEMU's emulation ignores after a move.
 async fn move_and_upgrade(max_vcpus: Option<u32>) {
     if !require(&[Capability::Kvm, Capability::ReleasedPrograms]) {
         return;
     }
-    let (world, programs) = (World::new(), releases::programs().unwrap());
-    let released = programs.join("drover-vmm");
+    let world = World::new();
+    let released = releases::programs().unwrap().join("drover-vmm");
     let configure = |config: &mut Value| {
-        config["kernel"] = programs.join("probe").to_str().unwrap().into();
         config["cmdline"] = "cpus=2 own=2M hot=1M rate=500 hz=100".into();
         config["vcpus"] = 2.into();
         if let Some(count) = max_vcpus {

@@ -97,9 +97,7 @@ fn command(target: &Path, test: &Test) -> Outcome<Command> {
     let (name, seed) = property_seed();
     let mut variables = vec![format!("{name}={seed}")];
     if let Some(folder) = release {
-        for program in ["drover-vmm", "probe"] {
-            command.arg("--copy").arg(folder.join(program));
-        }
+        command.arg("--copy").arg(folder.join("drover-vmm"));
         variables.push(format!("DROVER_RELEASED={}", folder.display()));
     }
     command.args(["--", "/bin/env"]).args(variables);
