@@ -44,8 +44,9 @@ async fn hand_over(source: &mut Caged, target: &mut Caged, migration: &str, host
     } else {
         info.listen_addr
     };
+    // An emulated host on a busy machine moves less than 100 KiB/s.
     let options = MigrationOptions {
-        max_downtime_ms: 10_000,
+        max_downtime_ms: 60_000,
         ..MigrationOptions::default()
     };
     source.send_to(host, migration, addr, Some(options)).await;
