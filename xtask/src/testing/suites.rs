@@ -436,7 +436,7 @@ pub const SUITES: &[Suite] = &[
     Suite {
         name: "packages",
         tier: Tier::Rotating,
-        minutes: 6,
+        minutes: 5,
         content: Content::Tests(&[
             cluster!("installed::", Guest),
             cluster!("package_upgrade::", Guest).timeout_minutes(16),
