@@ -48,7 +48,7 @@ fn course(forecast: &ForecastView, limit_mib_s: Option<u64>) -> Vec<(&'static st
     let source = match forecast.bandwidth_source {
         _ if limit_mib_s == Some(forecast.bandwidth_bytes_per_s >> 20) => "the migration's bandwidth limit",
         BandwidthSource::Measured => "measured in previous migrations between the hosts",
-        BandwidthSource::Assumed => "assumed, no previous migration between the hosts",
+        BandwidthSource::Assumed => "assumed, no previous migration in this direction",
     };
     let mut fields = vec![
         (
