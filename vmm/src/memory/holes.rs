@@ -209,7 +209,7 @@ mod tests {
             let memory = Memory::new(1 << 20, false).unwrap();
             let query = move || {
                 apply_filter(&refusing(&[call])).unwrap();
-                memory.touched_ranges().len()
+                memory.touched_pieces().count()
             };
             assert_eq!(std::thread::spawn(query).join().unwrap(), 1, "call {call}");
         }

@@ -32,6 +32,10 @@ fn flag_index(region: &GuestRegionMmap<AtomicBitmap>) -> usize {
     region.size() / PAGE_SIZE
 }
 
+fn has_touched_flag(region: &GuestRegionMmap<AtomicBitmap>) -> bool {
+    region.bitmap().is_bit_set(flag_index(region))
+}
+
 /// Sets the touched flag of a piece.
 pub(super) fn set_touched(region: &GuestRegionMmap<AtomicBitmap>) {
     region.bitmap().set_bit(flag_index(region));
@@ -54,31 +58,38 @@ impl Memory {
     }
 
     /// Ascending ranges that contain every page that was fetched as dirty since [`Self::forget_written`], whether the VMM
-    /// or a vCPU wrote it. Before Linux 6.5 they cover all memory.
+    /// or a vCPU wrote it. Before Linux 6.5 they cover all memory after the first fetch.
+    ///
+    /// It does not query the kernel, because a fetch reads only pieces whose flag it leaves set.
     pub fn touched_ranges(&self) -> Vec<Run> {
-        self.touched_pieces().map(|(_, pages)| pages).collect()
+        self.piece_ranges()
+            .filter(|(piece, _)| has_touched_flag(self.region(*piece)))
+            .map(|(_, pages)| pages)
+            .collect()
     }
 
     /// The index and the pages of each of [`Self::pieces`] that is not untouched.
     pub(super) fn touched_pieces(&self) -> impl Iterator<Item = (usize, Run)> {
+        self.piece_ranges()
+            .filter(|(piece, pages)| self.is_touched(*piece, *pages))
+    }
+
+    fn piece_ranges(&self) -> impl Iterator<Item = (usize, Run)> {
         let all = self.pieces.iter().scan(0, |next, piece| {
             let (first, count) = (*next, piece.len / PAGE);
             *next += count;
             Some(Run { first, count })
         });
         all.enumerate()
-            .filter(|(piece, pages)| self.is_touched(*piece, *pages))
     }
 
     fn is_touched(&self, piece: usize, pages: Run) -> bool {
         let region = self.region(piece);
-        if !region.bitmap().is_bit_set(flag_index(region))
-            && !holes::is_large_known_hole(self.file(), pages.first, pages.count)
-        {
+        if !has_touched_flag(region) && !holes::is_large_known_hole(self.file(), pages.first, pages.count) {
             set_touched(region);
         }
         // Loaded after the query, which may have seen the hole of a new punch.
-        region.bitmap().is_bit_set(flag_index(region))
+        has_touched_flag(region)
     }
 
     /// Returns the marks of one of [`Self::touched_pieces`] as a bitmap, and clears them. Bits after the piece's last page
@@ -155,6 +166,7 @@ mod tests {
         let memory = small_pieces();
         let has_cachestat = holes::is_known_hole(memory.file(), 0, 1);
         let assert_touched = |expected: &[u64]| {
+            fetch(&memory);
             let ranges = memory.touched_ranges();
             let touched = ranges.iter().map(|range| range.first / PIECE_PAGES);
             let expected = (0..PIECES).filter(|piece| expected.contains(piece) || !has_cachestat);
