@@ -449,8 +449,7 @@ impl Consensus {
     async fn once(&self, condition: Condition) {
         let met = self.inner.shared.wakeups.once(condition);
         if !self.read(condition) {
-            // The result is always an error, because a wakeup drops the sender.
-            let _ = met.await;
+            met.await.expect("the sender is kept until the condition holds");
         }
     }
 

@@ -39,7 +39,7 @@ impl Wakeups {
         )
     }
 
-    /// Completes, with an error, when [`Self::check_conditions`] finds that `condition` holds. Unlike a topic wait, this draws
+    /// Completes when [`Self::check_conditions`] finds that `condition` holds. Unlike a topic wait, this draws
     /// no random number from the runtime, so it does not affect a simulation in which the condition never holds.
     pub(super) fn once(&self, condition: Condition) -> oneshot::Receiver<()> {
         let (sender, receiver) = oneshot::channel();
@@ -49,7 +49,10 @@ impl Wakeups {
 
     pub(super) fn check_conditions(&self, state: &State) {
         let mut conditions = self.conditions.lock();
-        conditions.retain(|(holds, sender)| !sender.is_closed() && !holds(state));
+        for (_, sender) in conditions.extract_if(.., |(holds, sender)| sender.is_closed() || holds(state)) {
+            // Fails only if nobody waits any more.
+            let _ = sender.send(());
+        }
     }
 
     pub(super) fn wake(&self, topics: &[Topic]) {
@@ -86,7 +89,7 @@ mod tests {
         let has_ceph = wakeups.once(uses_ceph);
         wakeups.check_conditions(&state);
         assert_eq!(wakeups.conditions.lock().len(), 1);
-        assert!(is_empty.now_or_never().is_some());
+        assert_eq!(is_empty.now_or_never(), Some(Ok(())));
         assert!(has_ceph.now_or_never().is_none());
         wakeups.check_conditions(&state);
         assert!(wakeups.conditions.lock().is_empty(), "nobody waits any more");
