@@ -134,7 +134,7 @@ impl Planner {
             // Only the item for the further problems of a kind can grow.
             let known = announced.and_then(|announced| announced.item.as_ref());
             let has_grown = known.is_some_and(|known| item.count > known.count);
-            let delay_ms = problems::kind(&item.kind).map_or(0, |kind| millis(kind.delay));
+            let delay_ms = delay_ms(item);
             let key = (item.kind.clone(), item.subject.clone());
             let wait = match earlier.get(&key) {
                 _ if candidate.is_planned => Wait::Planned,
@@ -187,7 +187,8 @@ impl Planner {
                     None if item.critical && candidate.cause.is_none() => {
                         draft.urgent_at(ready_ms + GATHER_MS)
                     }
-                    None if draft.is_late_effect(item.since_ms, candidate.cause) => {}
+                    None if may_be_effect(candidate)
+                        && draft.is_late_effect(item.since_ms, candidate.cause) => {}
                     None => draft.due_at(self.due_with_cause(state, ready_ms, candidate.cause)),
                 }
                 let list = match announced.is_some_and(|announced| announced.muted) {
@@ -341,6 +342,16 @@ impl<'a> Draft<'a> {
             (host_ms, other_ms) => host_ms.or(other_ms),
         }
     }
+}
+
+fn delay_ms(item: &NoticeItem) -> u64 {
+    problems::kind(&item.kind).map_or(0, |kind| millis(kind.delay))
+}
+
+/// Whether an outage can explain the problem. Effects that name no cause have delays that end before its last update.
+fn may_be_effect(candidate: &Candidate<'_>) -> bool {
+    let [_, last_update_ms] = OUTAGE_UPDATES_MS;
+    candidate.cause.is_some() || delay_ms(&candidate.item) < last_update_ms
 }
 
 fn next_notice(record: &StoredNotices) -> RecordNotice {

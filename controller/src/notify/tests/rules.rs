@@ -407,6 +407,15 @@ fn late_effects_of_an_outage_wait_for_the_reminder_but_unrelated_problems_do_not
 }
 
 #[test]
+fn an_unrelated_problem_that_began_with_an_outage_is_sent_after_its_delay() {
+    let mut world = World::new();
+    lose_100_hosts(&mut world);
+    world.begin("certificate_ends", "host/h200");
+    assert_eq!(world.after(HOUR - 60).len(), 3);
+    assert_eq!(world.after(120), ["Began host/h200"]);
+}
+
+#[test]
 fn an_outage_does_not_delay_another_dead_host_or_the_return_of_all() {
     let mut world = World::new();
     for number in 0..10 {
