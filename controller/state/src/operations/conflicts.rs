@@ -375,9 +375,7 @@ fn check_no_migration(intent: Intent<'_>, field: &str, vm: &Vm) -> Result<(), Ap
     }
     let message = match intent {
         Intent::ChangeDevices => {
-            format!(
-                "{name} is being migrated by {migration}; change its devices before or after the migration"
-            )
+            format!("{name} is being migrated by {migration}; make this change before or after it")
         }
         Intent::Snapshot => {
             format!(
