@@ -19,7 +19,7 @@ jobs:
       image: rust:1-bookworm
       options: --privileged --init
     steps:
-      - uses: actions/checkout@v4
+      - uses: actions/checkout@v6
         with:
           persist-credentials: false
       - name: Compare the tag with the version
@@ -29,7 +29,7 @@ jobs:
             echo "The tag is $GITHUB_REF_NAME, but Cargo.toml has version $version. Change the version, or use the tag v$version."
             exit 1
           fi
-      - uses: actions/setup-node@v4
+      - uses: actions/setup-node@v6
         with:
           node-version: 22
       - name: Prepare the container
@@ -38,7 +38,7 @@ jobs:
           apt-get update
           apt-get install -y mmdebstrap
       - run: cargo xtask dist --verify
-      - uses: actions/upload-artifact@v4
+      - uses: actions/upload-artifact@v6
         with:
           name: packages
           path: target/dist/*.deb
@@ -55,7 +55,7 @@ jobs:
       GH_REPO: ${{ github.repository }}
       GH_TOKEN: ${{ github.token }}
     steps:
-      - uses: actions/download-artifact@v4
+      - uses: actions/download-artifact@v7
         with:
           name: packages
       - name: Write the checksums

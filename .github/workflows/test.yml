@@ -17,7 +17,7 @@ jobs:
     runs-on: ubuntu-24.04
     timeout-minutes: 90
     steps:
-      - uses: actions/checkout@v4
+      - uses: actions/checkout@v6
         with:
           persist-credentials: false
       # Without KVM the tests would pass on emulated hosts, and say nothing about hardware virtualization.
@@ -36,7 +36,7 @@ jobs:
           rustup default stable
           echo "RUSTUP_HOME=$(rustup show home)" >> "$GITHUB_ENV"
           echo "CARGO_INCREMENTAL=0" >> "$GITHUB_ENV"
-      - uses: actions/setup-node@v4
+      - uses: actions/setup-node@v6
         with:
           node-version: 22
       # Cluster tests run as root, and start daemons as other users.
@@ -48,7 +48,7 @@ jobs:
         run: sudo --preserve-env=RUSTUP_HOME,CARGO_INCREMENTAL env "PATH=$PATH" cargo xtask test
       - name: Run the linters
         run: sudo --preserve-env=RUSTUP_HOME,CARGO_INCREMENTAL env "PATH=$PATH" cargo xtask test lint
-      - uses: actions/upload-artifact@v4
+      - uses: actions/upload-artifact@v6
         if: failure()
         with:
           name: logs
