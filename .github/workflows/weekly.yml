@@ -20,7 +20,9 @@ jobs:
       fail-fast: false
       matrix:
         include:
-          - { name: all-tests, command: test --all, output: target/xtask/logs }
+          # Together these two are `test --all`, which may exceed the longest time that a job is given.
+          - { name: regression-tests, command: test --due, output: target/xtask/logs }
+          - { name: searches, command: test simulation fuzz, output: target/xtask/logs }
           - { name: packages, command: dist --verify, output: target/dist/*.deb }
     runs-on: ubuntu-24.04
     timeout-minutes: 360
