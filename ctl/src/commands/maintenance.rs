@@ -10,11 +10,11 @@
 //! What is done is noted on this machine after each step, beside the development cluster's folder. So a run that stopped, or was killed, goes on when the same
 //! command is typed again; the drains themselves are the cluster's, and go on in any case.
 
+mod progress;
+
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
-use std::path::PathBuf;
-use std::sync::{Mutex, MutexGuard};
-use std::time::{Duration, Instant};
+use std::time::{Duration, Instant, SystemTime};
 
 use clap::{Args, Subcommand};
 use drover_proto::rpc;
@@ -22,25 +22,28 @@ use drover_proto::v1;
 use drover_views::requests::Drain;
 use drover_views::{DrainPlanView, MemberRole, OnStuck};
 use futures_util::future::join_all;
-use serde::{Deserialize, Serialize};
 use tokio::process::{Child, Command};
 use tokio::task::spawn_blocking;
 use tokio::time::timeout;
 
+use self::progress::{Noted, Run, each_once, unix_ms};
 use super::Session;
 use super::host::drain::{emptied, returned};
 use super::vm::upgrade;
 use crate::client::RetryPolicy;
-use crate::context::{default_dev_dir, env_path};
 use crate::dev::process;
 use crate::failure::{CliError, Exit, Result};
+use crate::output::Output;
 use crate::side_effects;
 use crate::text::quoted;
-use crate::units::parse_duration;
+use crate::units::{instant, parse_duration};
 use crate::wait::{Deadline, POLL_INTERVAL, Wait, WaitStatus};
 
 /// Of a run's cordons.
 const REASON: &str = "maintenance run";
+
+/// After a longer pause, the same command may be meant as a new run, which must skip no host.
+const IDLE_MAX_MS: u64 = 24 * 60 * 60 * 1000;
 
 /// An answer that takes longer came after an outage of the controllers.
 const OUTAGE_MIN: Duration = Duration::from_secs(3);
@@ -100,74 +103,6 @@ pub struct MaintenanceArgs {
     pub dry_run: bool,
 }
 
-/// Where a run is.
-#[derive(Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-struct Run {
-    exec: String,
-    hosts: Vec<String>,
-    done: Vec<String>,
-    /// Hosts for which the command has succeeded, and which boot they ran before.
-    ran: BTreeMap<String, String>,
-}
-
-/// A run's file.
-struct Noted {
-    path: PathBuf,
-    run: Mutex<Run>,
-}
-
-impl Noted {
-    /// Goes on with the run that has stopped, or begins this one.
-    fn open(cluster: &str, exec: &str, hosts: Vec<String>, anew: bool) -> Result<Self> {
-        let folder = default_dev_dir(env_path)?;
-        let folder = folder.parent().unwrap_or(&folder).to_owned();
-        std::fs::create_dir_all(&folder).map_err(|error| CliError::io(folder.display(), &error))?;
-        let path = folder.join(format!("maintenance-{cluster}.json"));
-        let begun = match std::fs::read(&path) {
-            Ok(bytes) if !anew => serde_json::from_slice::<Run>(&bytes).ok(),
-            _ => None,
-        };
-        let run = match begun {
-            Some(run) if run.exec == exec && run.hosts == hosts => run,
-            Some(run) => {
-                let message = format!(
-                    "another run is unfinished, {} of {} hosts are done; continue it with --exec {} --hosts {}, or discard it with --anew",
-                    run.done.len(),
-                    run.hosts.len(),
-                    quoted(&run.exec),
-                    run.hosts.join(",")
-                );
-                return Err(CliError::new(Exit::Refused, "maintenance", message));
-            }
-            None => Run {
-                exec: exec.to_owned(),
-                hosts,
-                ..Run::default()
-            },
-        };
-        let noted = Self {
-            path,
-            run: Mutex::new(run),
-        };
-        noted.change(|_| {})?;
-        Ok(noted)
-    }
-
-    fn run(&self) -> MutexGuard<'_, Run> {
-        self.run.lock().expect("no holder of the run's lock panics")
-    }
-
-    fn change(&self, change: impl FnOnce(&mut Run)) -> Result<()> {
-        let mut run = self.run();
-        change(&mut run);
-        let staged = self.path.with_extension("new");
-        let bytes = serde_json::to_vec(&*run).unwrap_or_default();
-        std::fs::write(&staged, bytes)
-            .and_then(|()| std::fs::rename(&staged, &self.path))
-            .map_err(|error| CliError::io(self.path.display(), &error))
-    }
-}
-
 /// `ctl maintenance run`
 pub async fn run(mut session: Session, command: &MaintenanceCommand) -> Result<()> {
     let MaintenanceCommand::Run(args) = command;
@@ -176,45 +111,36 @@ pub async fn run(mut session: Session, command: &MaintenanceCommand) -> Result<(
     // The cluster is there. What is looked after may take its controllers down for a while.
     session.client.wait_out_outages(args.timeout, session.out);
     let session = &session;
-    let ranks = ceph_ranks(&known, args.hosts.is_empty());
-    let is_chosen = |host: &v1::Host| {
-        args.label
-            .as_ref()
-            .is_none_or(|label| host.labels.contains(label))
+    let hosts = chosen(args, &known)?;
+    let new = Run {
+        exec: args.exec.clone(),
+        hosts: hosts.clone(),
+        monitors_first: args.hosts.is_empty(),
+        ..Run::default()
     };
-    let known: Vec<String> = known
-        .into_iter()
-        .filter(is_chosen)
-        .filter_map(|host| host.spec.map(|spec| spec.name))
-        .collect();
-    if let Some(label) = args.label.as_ref().filter(|_| known.is_empty()) {
-        let message =
-            format!("no host has the label {label}; set it with `ctl host set HOST --label {label}`");
-        return Err(CliError::new(Exit::NotFound, "host_not_found", message));
+    let noted = Noted::new(&cluster, new)?;
+    let unfinished = noted.unfinished();
+    let is_noted = unfinished.is_some();
+    if let Some((mut begun, changed_ms)) = unfinished.filter(|_| !args.anew) {
+        refuse_if_idle(&begun, changed_ms, &known)?;
+        refuse_if_other(&begun, &args.exec, &hosts)?;
+        begun.monitors_first |= args.hosts.is_empty();
+        *noted.run() = begun;
     }
-    if let Some(unknown) = args.hosts.iter().find(|host| !known.contains(host)) {
-        let message = format!("host {unknown:?} not found; the hosts are {}", known.join(", "));
-        return Err(CliError::new(Exit::NotFound, "host_not_found", message));
-    }
-    let hosts = if args.hosts.is_empty() {
-        known
-    } else {
-        args.hosts.clone()
-    };
-    if args.dry_run {
-        return show_plans(session, args, hosts).await;
-    }
-    let noted = Noted::open(&cluster, &args.exec, hosts.clone(), args.anew)?;
-    let done = noted.run().done.clone();
-    for host in &done {
+    let left = remaining(&noted.run(), &known);
+    refuse_cordoned(&noted.run(), &left, &known, is_noted)?;
+    warn_of_abandoned(&left, &known);
+    let skipped = noted.run().done_ms.clone();
+    for host in skipped.keys() {
         session.out.note(&format!("{host} is already done"));
     }
-    let mut left: Vec<String> = hosts
-        .iter()
-        .filter(|host| !done.contains(host))
-        .cloned()
-        .collect();
-    left.sort_by_key(|host| ranks.get(host).copied());
+    if args.dry_run {
+        return show_plans(session, args, left).await;
+    }
+    noted.prepare()?;
+    if args.anew {
+        noted.discard()?;
+    }
     let all = async {
         for together in in_turns(session, args, left).await? {
             let outcomes = join_all(together.iter().map(|host| whole(session, args, host, &noted))).await;
@@ -225,17 +151,147 @@ pub async fn run(mut session: Session, command: &MaintenanceCommand) -> Result<(
     tokio::select! {
         biased;
         _ = tokio::signal::ctrl_c() => {
-            let message = "stopped; a drain that has begun continues. Run the same command again to continue";
+            let message = format!("stopped; a drain that has begun continues. {}", how_to_continue(args));
             return Err(CliError::interrupted(message));
         }
         ended = all => ended?,
     }
-    std::fs::remove_file(&noted.path).map_err(|error| CliError::io(noted.path.display(), &error))?;
-    let sentence = match &hosts[..] {
+    noted.discard()?;
+    let mut sentence = match &hosts[..] {
         [host] => format!("{host} is done"),
         all => format!("all {} hosts are done", all.len()),
     };
+    for (host, done_ms) in skipped {
+        sentence += &format!(
+            "\n{host} was skipped, because it was done at {}",
+            instant(done_ms)
+        );
+    }
     session.out.done(&hosts, &sentence)
+}
+
+/// The hosts that the options select.
+fn chosen(args: &MaintenanceArgs, known: &[v1::Host]) -> Result<Vec<String>> {
+    let is_chosen = |host: &&v1::Host| {
+        args.label
+            .as_ref()
+            .is_none_or(|label| host.labels.contains(label))
+    };
+    let known: Vec<String> = known
+        .iter()
+        .filter(is_chosen)
+        .filter_map(|host| host.spec.as_ref().map(|spec| spec.name.clone()))
+        .collect();
+    if let Some(label) = args.label.as_ref().filter(|_| known.is_empty()) {
+        let message =
+            format!("no host has the label {label}; set it with `ctl host set HOST --label {label}`");
+        return Err(CliError::new(Exit::NotFound, "host_not_found", message));
+    }
+    if let Some(unknown) = args.hosts.iter().find(|host| !known.contains(host)) {
+        let message = format!("host {unknown:?} not found; the hosts are {}", known.join(", "));
+        return Err(CliError::new(Exit::NotFound, "host_not_found", message));
+    }
+    Ok(if args.hosts.is_empty() {
+        known
+    } else {
+        each_once(&args.hosts)
+    })
+}
+
+/// The cluster's hosts that the run has yet to do, in their order.
+fn remaining(run: &Run, known: &[v1::Host]) -> Vec<String> {
+    let ranks = ceph_ranks(known, run.monitors_first);
+    let mut left = run.hosts.clone();
+    left.retain(|host| ranks.contains_key(host) && !run.done.contains(host));
+    left.sort_by_key(|host| ranks.get(host).copied());
+    left
+}
+
+fn refuse_if_idle(run: &Run, changed_ms: u64, known: &[v1::Host]) -> Result<()> {
+    let skips_nothing = run.done.is_empty() && run.ran.is_empty();
+    if skips_nothing || unix_ms(SystemTime::now()).saturating_sub(changed_ms) <= IDLE_MAX_MS {
+        return Ok(());
+    }
+    let mut message = format!(
+        "an unfinished run has been idle since {}, {} of {} hosts are done; start again with --anew",
+        instant(changed_ms),
+        run.done.len(),
+        run.hosts.len()
+    );
+    let left = remaining(run, known).join(",");
+    if !left.is_empty() {
+        message += &format!(
+            ", or do only its remaining hosts with --exec {} --hosts {left} --anew",
+            quoted(&run.exec)
+        );
+    }
+    Err(CliError::new(Exit::Refused, "maintenance", message))
+}
+
+fn refuse_if_other(run: &Run, exec: &str, hosts: &[String]) -> Result<()> {
+    if run.exec == exec && run.hosts == hosts {
+        return Ok(());
+    }
+    let message = format!(
+        "another run is unfinished, {} of {} hosts are done; continue it with --exec {} --hosts {}, or discard it with --anew",
+        run.done.len(),
+        run.hosts.len(),
+        quoted(&run.exec),
+        run.hosts.join(",")
+    );
+    Err(CliError::new(Exit::Refused, "maintenance", message))
+}
+
+/// Refuses a run that would stop at a cordoned host later.
+fn refuse_cordoned(run: &Run, left: &[String], known: &[v1::Host], is_noted: bool) -> Result<()> {
+    let (mut obstacles, mut others) = (Vec::new(), Vec::new());
+    for name in left {
+        let is_named = |host: &&v1::Host| host.spec.as_ref().is_some_and(|spec| spec.name == *name);
+        match known
+            .iter()
+            .find(is_named)
+            .and_then(|host| foreign_cordon(name, host))
+        {
+            Some(obstacle) if !run.ran.contains_key(name) => obstacles.push(format!("{name}: {obstacle}")),
+            _ => others.push(name.as_str()),
+        }
+    }
+    if obstacles.is_empty() {
+        return Ok(());
+    }
+    let mut message = obstacles.join(". ");
+    if !others.is_empty() {
+        let anew = if is_noted { " --anew" } else { "" };
+        message += &format!(
+            ", or do only the other hosts with --hosts {}{anew}",
+            others.join(",")
+        );
+    }
+    Err(CliError::new(Exit::Refused, "cordoned", message))
+}
+
+/// Names the hosts that another run has cordoned, and this one will not restore.
+fn warn_of_abandoned(left: &[String], known: &[v1::Host]) {
+    let begun = known.iter().filter(|host| is_begun(host));
+    for v1::HostSpec { name, .. } in begun.filter_map(|host| host.spec.as_ref()) {
+        if !left.contains(name) {
+            Output::warn(&format!(
+                "another run has drained {name}, which stays cordoned; `ctl host restore {name}` migrates its VMs back"
+            ));
+        }
+    }
+}
+
+/// Whether a run has cordoned the host.
+fn is_begun(host: &v1::Host) -> bool {
+    host.cordon.as_ref().is_some_and(|cordon| cordon.reason == REASON)
+}
+
+fn how_to_continue(args: &MaintenanceArgs) -> &'static str {
+    match args.anew {
+        true => "Run the same command without --anew to continue",
+        false => "Run the same command again to continue",
+    }
 }
 
 /// Plans each drain as if it were the first one.
@@ -274,10 +330,9 @@ fn drain_request(args: &MaintenanceArgs, name: &str) -> v1::DrainHostRequest {
 /// wait for it. Monitors follow, because Ceph is upgraded in that order.
 fn ceph_ranks(hosts: &[v1::Host], monitors_first: bool) -> BTreeMap<String, u8> {
     let ranked = |host: &v1::Host| {
-        let is_begun = host.cordon.as_ref().is_some_and(|cordon| cordon.reason == REASON);
         let is_empty = host.drain.as_ref().map(v1::Drain::phase) == Some(v1::DrainPhase::Empty);
         let rank = match host.ceph {
-            Some(ceph) if is_begun && (is_empty || ceph.has_permit) => 0,
+            Some(ceph) if is_begun(host) && (is_empty || ceph.has_permit) => 0,
             Some(ceph) if monitors_first && ceph.monitors > 0 => 1,
             _ => 2,
         };
@@ -322,17 +377,18 @@ async fn whole(session: &Session, args: &MaintenanceArgs, name: &str, noted: &No
     one(session, args, name, noted)
         .await
         .map_err(|failure| CliError {
-            message: format!(
-                "{name}: {}. Run the same command again to continue",
-                failure.message
-            ),
+            message: format!("{name}: {}. {}", failure.message, how_to_continue(args)),
             ..failure
         })?;
     noted.change(|run| {
         run.done.push(name.to_owned());
+        run.done_ms.insert(name.to_owned(), unix_ms(SystemTime::now()));
         run.ran.remove(name);
     })?;
-    session.out.note(&format!("{name} is done"));
+    // For a single host, the run's result says the same.
+    if noted.run().hosts.len() > 1 {
+        session.out.note(&format!("{name} is done"));
+    }
     Ok(())
 }
 
@@ -342,11 +398,20 @@ async fn one(session: &Session, args: &MaintenanceArgs, name: &str, noted: &Note
         Some(boot_id) => boot_id,
         None => {
             await_controllers(session, args).await?;
-            refuse_if_cordoned(session, name).await?;
+            if let Some(obstacle) = foreign_cordon(name, &session.client.host(name).await?) {
+                return Err(CliError::new(Exit::Refused, "cordoned", obstacle));
+            }
             session.out.note(&format!("draining {name}"));
             let request = drain_request(args, name);
             session.client.ask::<rpc::DrainHost>(request).await?;
+            noted.begin()?;
             let host = emptied(session, name, Deadline::never()).await?;
+            let data = host.drain.unwrap_or_default().remaining_data;
+            if !data.is_empty() {
+                Output::warn(&format!(
+                    "data stays on {name}, and is unavailable while that host is off: {data}"
+                ));
+            }
             let spec = host.spec.unwrap_or_default();
             session
                 .out
@@ -392,22 +457,18 @@ async fn await_controllers(session: &Session, args: &MaintenanceArgs) -> Result<
     wait.until(ask, status).await.map(drop)
 }
 
-/// What a person has cordoned is not given back by a run.
-async fn refuse_if_cordoned(session: &Session, name: &str) -> Result<()> {
-    let cordon = session.client.host(name).await?.cordon;
-    let Some(cordon) = cordon.filter(|cordon| cordon.reason != REASON) else {
-        return Ok(());
-    };
-    let message = format!(
-        "already cordoned by {} ({}); run `ctl host uncordon {name}`, or exclude the host with --hosts",
+/// Describes a person's cordon, with the remedy. A run does not give such a host back.
+fn foreign_cordon(name: &str, host: &v1::Host) -> Option<String> {
+    let cordon = host.cordon.as_ref().filter(|cordon| cordon.reason != REASON)?;
+    Some(format!(
+        "already cordoned by {} ({}); run `ctl host uncordon {name}`",
         cordon.requested_by,
         if cordon.reason.is_empty() {
             "no reason"
         } else {
             &cordon.reason
         }
-    );
-    Err(CliError::new(Exit::Refused, "cordoned", message))
+    ))
 }
 
 async fn execute(args: &MaintenanceArgs, host: &v1::HostSpec) -> Result<()> {

@@ -122,10 +122,8 @@ fn a_run_takes_storage_hosts_alone_and_monitors_first() {
 #[test]
 fn a_run_continues_with_the_storage_host_that_it_left_drained() {
     let fake = two_storage_hosts();
-    assert_eq!(
-        maintenance_run(&fake, "", "echo $DROVER_HOST; false").stdout,
-        "host2\n"
-    );
+    let ended = maintenance_run(&fake, "--hosts host1,host2", "echo $DROVER_HOST; false");
+    assert_eq!(ended.stdout, "host1\n", "{ended:?}");
     fake.state().hosts[1].cordon.get_or_insert_default().reason = "maintenance run".into();
     let ended = maintenance_run(&fake, "--hosts host1,host2", "echo $DROVER_HOST; false");
     assert_eq!(ended.stdout, "host2\n", "{ended:?}");
@@ -133,6 +131,19 @@ fn a_run_continues_with_the_storage_host_that_it_left_drained() {
     fake.state().hosts[1].drain.as_mut().unwrap().phase = DrainPhase::Failed.into();
     let ended = maintenance_run(&fake, "--hosts host1,host2", "echo $DROVER_HOST; false");
     assert_eq!(ended.stdout, "host1\n", "{ended:?}");
+}
+
+#[test]
+fn a_run_that_is_continued_as_advised_still_takes_monitors_first() {
+    let fake = two_storage_hosts();
+    let exec = "echo $DROVER_HOST; false";
+    assert_eq!(maintenance_run(&fake, "", exec).stdout, "host2\n");
+    let other = maintenance_run(&fake, "", "true");
+    assert!(other.stderr.contains("--hosts host1,host2,"), "{other:?}");
+    assert_eq!(
+        maintenance_run(&fake, "--hosts host1,host2", exec).stdout,
+        "host2\n"
+    );
 }
 
 #[test]

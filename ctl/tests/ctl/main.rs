@@ -30,6 +30,7 @@ mod io_limits;
 mod keep_running;
 mod local;
 mod maintenance;
+mod maintenance_progress;
 mod manual;
 mod migration_policy;
 mod network;
