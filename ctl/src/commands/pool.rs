@@ -8,11 +8,14 @@ use std::path::{Path, PathBuf};
 
 use clap::Subcommand;
 use drover_proto::pool_mark::{MARK_FILE, Mark};
+use drover_proto::{Code, rpc};
 use drover_views::{ClusterPoolView, VolumeView};
+use serde::Serialize;
 
 use super::{Global, Session, parse_name, pool_ceph, pool_scan};
 use crate::client::RetryPolicy;
 use crate::failure::{CliError, Exit, Result};
+use crate::output::Tabular;
 
 /// `ctl pool …`
 #[derive(Debug, Subcommand)]
@@ -51,7 +54,17 @@ pub async fn run(global: &Global, command: &PoolCommand) -> Result<()> {
     match command {
         PoolCommand::List => {
             let session = Session::open(global).await?;
-            session.out.list(&list(&session).await?)
+            match list(&session).await {
+                Err(denial) if denial.code == Code::Denied.as_str() => {
+                    let listed = session
+                        .client
+                        .ask::<rpc::ListPublications>(Default::default())
+                        .await;
+                    let names = listed.map_err(|_| denial)?.pools;
+                    session.out.list_as(names, |name| PoolName { name })
+                }
+                pools => session.out.list(&pools?),
+            }
         }
         PoolCommand::Scan { pool } => pool_scan::scan(&Session::open(global).await?, pool).await,
         PoolCommand::Add(args) => pool_ceph::add(&Session::open(global).await?, args).await,
@@ -65,6 +78,24 @@ pub async fn run(global: &Global, command: &PoolCommand) -> Result<()> {
             let sentence = format!("{} is pool {name} of cluster {cluster}", folder.display());
             global.out().done(&mark, &sentence)
         }
+    }
+}
+
+/// A pool as a team sees it.
+#[derive(Serialize)]
+struct PoolName {
+    name: String,
+}
+
+impl Tabular for PoolName {
+    const HEAD: &'static [&'static str] = &["NAME"];
+
+    fn id(&self) -> &str {
+        &self.name
+    }
+
+    fn row(&self) -> Vec<String> {
+        vec![self.name.clone()]
     }
 }
 

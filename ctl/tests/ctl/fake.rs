@@ -1092,7 +1092,13 @@ impl Controller for Service {
         &self,
         _: Request<v1::ListPublicationsRequest>,
     ) -> Answer<v1::ListPublicationsResponse> {
-        Err(Status::unimplemented("real clusters test it"))
+        let state = self.enter("list_publications", "")?;
+        let specs = state.hosts.iter().filter_map(|host| host.spec.as_ref());
+        let pools = specs.flat_map(|spec| spec.pools.clone()).collect();
+        Ok(Response::new(v1::ListPublicationsResponse {
+            pools,
+            ..Default::default()
+        }))
     }
 
     async fn publish(&self, request: Request<v1::PublishRequest>) -> Answer<v1::Publication> {

@@ -232,3 +232,18 @@ fn a_gzipped_file_that_is_no_whole_ova_is_refused() {
         );
     }
 }
+
+#[test]
+fn a_team_is_told_that_it_cannot_import() {
+    let (fake, _) = import_without_answer("create_volume", "");
+    fake.state().hidden_hosts = true;
+    let file = fake.dir.path().join("db.ovf");
+    for pool in ["", "--pool default"] {
+        let ended = fake.run(&format!(
+            "vm import {} --memory 64 --name other {pool}",
+            file.display()
+        ));
+        assert_eq!(ended.code, Some(8), "{ended:?}");
+        assert!(ended.stderr.contains("a team cannot import VMs"), "{ended:?}");
+    }
+}

@@ -346,3 +346,15 @@ fn a_vm_is_created_with_its_disks_and_shows_them() {
         ])
     );
 }
+
+#[test]
+fn a_team_lists_the_names_of_the_pools() {
+    let fake = Fake::start();
+    let mut host1 = crate::cluster::host("host1");
+    host1.spec.as_mut().unwrap().pools = vec!["fast".into()];
+    fake.state().hosts = vec![host1];
+    fake.state().hidden_hosts = true;
+    assert_eq!(fake.run("pool list -o json").json(), json!([{"name": "fast"}]));
+    fake.state().unknown_calls = ["list_publications"].into();
+    assert_eq!(fake.run("pool list").code, Some(8));
+}

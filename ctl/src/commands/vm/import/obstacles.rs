@@ -47,7 +47,17 @@ pub async fn check(session: &Session, plan: &Plan) -> Result<()> {
         let message = format!("network {:?} not found; see `ctl network list`", nic.network);
         return refuse(Code::NetworkNotFound, message);
     }
-    check_hosts(&spec, &plan.pool, client.hosts(RetryPolicy::default()).await?)
+    check_hosts(&spec, &plan.pool, hosts(session).await?)
+}
+
+/// The cluster's hosts. A caller who may not list them may not import either.
+pub async fn hosts(session: &Session) -> Result<Vec<v1::Host>> {
+    match session.client.hosts(RetryPolicy::default()).await {
+        Err(denial) if denial.code == Code::Denied.as_str() => {
+            Err(denial.followed_by("a team cannot import VMs: ask an operator of the whole cluster"))
+        }
+        listed => listed,
+    }
 }
 
 fn check_limits(spec: &v1::VmSpec) -> Result<()> {

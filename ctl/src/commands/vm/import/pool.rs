@@ -4,14 +4,14 @@ use std::cmp::Reverse;
 
 use drover_proto::v1;
 
+use super::obstacles;
 use super::plan::{DEFAULT_POOL, Plan};
-use crate::client::RetryPolicy;
 use crate::commands::Session;
 use crate::failure::Result;
 
 /// A local pool, if no host has the default pool.
 pub async fn instead_of_default(session: &Session, plan: &Plan) -> Result<Option<String>> {
-    let hosts = session.client.hosts(RetryPolicy::default()).await?;
+    let hosts = obstacles::hosts(session).await?;
     Ok(local_pool(&plan.spec(), &hosts).map(str::to_owned))
 }
 
