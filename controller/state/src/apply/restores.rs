@@ -141,6 +141,15 @@ impl Tx<'_> {
             )),
             None => {}
         }
+        if !is_clone {
+            let written = spec
+                .disks
+                .iter()
+                .zip(&snapshot.volumes)
+                .filter(|(disk, _)| !disk.read_only);
+            let pairs = written.filter_map(|(disk, saved)| Some((self.state.volume(&disk.volume)?, saved)));
+            notes.extend(copy_notes::shrunk_volumes(pairs));
+        }
         notes.extend(self.note_foreign_disks(SavedDisks::of_snapshot(snapshot), &[], &spec.labels));
         notes
     }

@@ -2,7 +2,7 @@
 //!
 //! Team users can read the notes, so the notes name only the VM's own devices, and no value that may be secret.
 
-use drover_proto::v1::{BackedUpForward, Reason, VmSpec};
+use drover_proto::v1::{BackedUpForward, Reason, VmSpec, Volume};
 use drover_proto::{ApiError, Code};
 
 use super::copies::Copied;
@@ -115,6 +115,20 @@ pub(crate) fn changes(before: &VmSpec, result: &VmSpec, mut forwards: Vec<Backed
         &described(&forwards),
     ));
     notes
+}
+
+/// Names the volumes that a restore in place makes smaller. Each pair is a current volume and its saved counterpart.
+pub(crate) fn shrunk_volumes<'a>(pairs: impl Iterator<Item = (&'a Volume, &'a Volume)>) -> Option<Reason> {
+    let shrunk = pairs.filter(|(now, saved)| saved.size_bytes < now.size_bytes);
+    let described = shrunk.map(|(now, saved)| {
+        let (from, to) = (now.size_bytes >> 20, saved.size_bytes >> 20);
+        format!("{} from {from} to {to} MiB", now.name)
+    });
+    note(
+        Code::SettingChanged,
+        "volumes shrink to their saved size",
+        &Vec::from_iter(described),
+    )
 }
 
 /// Describes the disks and NICs that only one of the specifications has.

@@ -4,7 +4,7 @@ use drover_proto::v1::command::Kind;
 use drover_proto::v1::{BackupSource, PlacementRuleKind, VmPriority, VmSpec};
 use drover_state::levels::COPY_RULES;
 
-use crate::backup_support::{add_store, backed_up, halt, operation, restore_as};
+use crate::backup_support::{add_store, backed_up, halt, operation, restore_as, restore_backup};
 use crate::common::*;
 use crate::conflict_samples::{able_host, cluster_at, message};
 use crate::disk_snapshots::take_disks;
@@ -110,6 +110,29 @@ fn in_place_restore_reports_changed_and_kept_settings() {
                 "the VM no longer has: volume spare",
             ]
         );
+    }
+}
+
+#[test]
+fn in_place_restore_reports_a_volume_that_shrinks_from_level_4() {
+    for level in [3, COPY_RULES] {
+        let (mut c, source) = copied(level);
+        c.ok(Kind::ResizeVolume(drover_proto::v1::ResizeVolume {
+            name: "data".into(),
+            size_bytes: 3 << 20,
+        }));
+        let note = "volumes shrink to their saved size: data from 3 to 1 MiB";
+        let expected = Vec::from_iter((level == COPY_RULES).then_some(note));
+        for kind in in_place(&source) {
+            assert_eq!(restored(&c, kind).1, expected);
+        }
+        if level == COPY_RULES {
+            let partial = restore_backup(&source, |asked| asked.volumes = vec!["data".into()]);
+            assert_eq!(restored(&c, partial).1, expected);
+        }
+        for kind in as_vm2(&source) {
+            assert!(!restored(&c, kind).1.concat().contains("shrink"));
+        }
     }
 }
 

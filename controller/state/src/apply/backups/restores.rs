@@ -202,6 +202,15 @@ fn pool_note(asked: &RestoreVmBackupRequest, saved: &Saved, task: &BackupTask) -
     copy_notes::note(Code::SettingChanged, "volumes in another pool", &moved)
 }
 
+/// Names the volumes that shrink. Must be called before the task's volumes are installed.
+fn size_note(state: &State, task: &BackupTask) -> Option<Reason> {
+    let pairs = staged(task).into_iter().filter_map(|(_, filled)| {
+        let old = task.replaced.iter().find(|old| old.name == filled.name)?;
+        Some((state.volume(&old.name)?, filled))
+    });
+    copy_notes::shrunk_volumes(pairs).filter(|_| state.feature_level >= COPY_RULES)
+}
+
 /// Checks a request that restores only some volumes. `now` is the VM, if the restore is in place.
 fn check_chosen_volumes(
     asked: &RestoreVmBackupRequest,
@@ -387,6 +396,7 @@ impl Tx<'_> {
         self.settle_cd(now.as_ref(), &mut spec);
         self.connect_nics(asked, saved, &mut spec)?;
         self.keep_volumes(name, |_| true);
+        let of_sizes = size_note(self.state, task);
         let names = self.install_volumes(task, &spec.labels)?;
         self.name_disks(now.as_ref(), saved, &names, &mut spec)?;
         let mut notes = keep_excluded(self.state, &saved.vm.excluded, now.as_ref(), &mut spec)?;
@@ -397,6 +407,7 @@ impl Tx<'_> {
             }
             notes.extend(restore_notes(self.state, asked, saved, task, &spec));
         }
+        notes.extend(of_sizes);
         match &now {
             Some(old) => {
                 let now_ms = self.now_ms;
@@ -436,6 +447,7 @@ impl Tx<'_> {
         let vm = self.known_vm("vm", name)?;
         check_replaceable(vm)?;
         let labels = spec_of(vm).labels.clone();
+        let of_sizes = size_note(self.state, task);
         let names = self.install_volumes(task, &labels)?;
         self.renew_generation(task);
         let volumes: Vec<String> = names.values().cloned().collect();
@@ -448,6 +460,7 @@ impl Tx<'_> {
         self.vm_event("vm.restored", name, message);
         let mut notes = self.report_zeroed(name, task, &names);
         notes.extend(pool_note(asked, saved, task));
+        notes.extend(of_sizes);
         Ok(CommandResponse { notes, ..applied() })
     }
 
