@@ -111,20 +111,25 @@ pub(crate) fn requested_moves(
 }
 
 /// Adapts a migration's dry run to a stopped VM. The failed `state` check is kept. The other checks do not apply, and
-/// are replaced by the check `move`, which describes what `MoveVm` would do.
+/// are replaced by the check `move`, which describes what `MoveVm` would do. If the request is refused for another
+/// reason first, only that refusal is kept.
 pub fn preview_vm_move(state: &State, plan: &PlanMigration, found: &mut Preflight) {
-    let applies = !plan.upgrade
-        && state.feature_level() >= FOLLOWING_VOLUMES
+    let Some(vm) = state.vm(&plan.vm).filter(|vm| !plan.upgrade && !occupies(vm)) else {
+        return;
+    };
+    (found.to, found.disks, found.network_delay_s) = (plan.to.clone(), Vec::new(), 0);
+    let would_move = state.feature_level() >= FOLLOWING_VOLUMES
         && found
             .refusal()
             .is_some_and(|refusal| refusal.code == Code::VmState);
-    let Some(vm) = state.vm(&plan.vm).filter(|vm| applies && !occupies(vm)) else {
+    if !would_move {
+        found.checks.retain(|check| check.outcome.is_err());
+        found.checks.truncate(1);
         return;
-    };
+    }
     found
         .checks
         .retain(|check| check.check == "state" && check.outcome.is_err());
-    (found.to, found.disks, found.network_delay_s) = (plan.to.clone(), Vec::new(), 0);
     let outcome = requested_moves(state, vm, &plan.to, &plan.pool).map(|(to, moves)| {
         let steps = describe_moves(state, spec_of(vm), &to, &moves);
         (found.to, found.disks) = (to, moves);

@@ -485,3 +485,24 @@ fn offline_move_assigns_unplaced_volume_to_target_pool() {
         assert_eq!((new.pool.as_str(), new.unplaced), ("local-host3", false));
     }
 }
+
+#[test]
+fn refused_dry_run_of_a_stopped_vm_has_no_checks_of_a_live_migration() {
+    let c = stopped();
+    let plan = drover_proto::v1::PlanMigration {
+        vm: "vm1".into(),
+        to: "host2".into(),
+        options: Some(drover_proto::v1::MigrationOptions {
+            deadline_ms: u64::MAX,
+            ..Default::default()
+        }),
+        ..Default::default()
+    };
+    let mut found = drover_state::preflight::preflight(&c.state, &plan).unwrap();
+    drover_state::preview_vm_move(&c.state, &plan, &mut found);
+    assert_eq!(
+        Vec::from_iter(found.checks.iter().map(|check| check.check)),
+        ["options"]
+    );
+    assert_eq!(found.refusal().unwrap().code, Code::InvalidArgument);
+}
