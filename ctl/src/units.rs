@@ -132,9 +132,9 @@ pub fn parse_streams(text: &str) -> Result<u32, String> {
     parse_within(text.trim(), 1, 16)
 }
 
-/// Parses a length of time: `300ms`, `60s`, `5m`, `1h`.
+/// Parses a length of time: `300ms`, `60s`, `5m`, `1h`, `7d`.
 pub fn parse_duration(text: &str) -> Result<Duration, String> {
-    let help = || "expected a whole number with a unit, e.g. 300ms, 60s, 5m or 1h".to_owned();
+    let help = || "expected a whole number with a unit, e.g. 300ms, 60s, 5m, 1h or 7d".to_owned();
     let (number, unit) = split(text);
     let number: u64 = number.parse().map_err(|_| help())?;
     let ms_per_unit = match unit {
@@ -142,6 +142,7 @@ pub fn parse_duration(text: &str) -> Result<Duration, String> {
         "s" => 1_000,
         "m" | "min" => 60_000,
         "h" => 3_600_000,
+        "d" => 86_400_000,
         _ => return Err(help()),
     };
     match number.checked_mul(ms_per_unit) {
@@ -156,17 +157,18 @@ pub fn to_ms(length: Duration) -> u64 {
     u64::try_from(length.as_millis()).unwrap_or(u64::MAX)
 }
 
-/// A length of time that may be in days.
+/// Like [`parse_duration`], with longer examples in its error.
 pub fn parse_days(text: &str) -> Result<Duration, String> {
-    let expected = || "expected a whole number with a unit, e.g. 12h or 90d".to_owned();
-    let Some(days) = text.trim().strip_suffix('d') else {
-        return parse_duration(text).map_err(|_| expected());
-    };
-    let days: u64 = days.trim().parse().map_err(|_| expected())?;
-    days.checked_mul(24 * 3600)
-        .filter(|&seconds| seconds > 0)
-        .map(Duration::from_secs)
-        .ok_or_else(expected)
+    parse_duration(text).map_err(|_| "expected a whole number with a unit, e.g. 12h or 90d".to_owned())
+}
+
+/// Parses a length of time that the cluster limits to `DAYS`. The cluster's own refusal is in milliseconds.
+pub fn parse_up_to_days<const DAYS: u64>(text: &str) -> Result<Duration, String> {
+    let length = parse_duration(text)?;
+    if length > Duration::from_secs(DAYS * 86_400) {
+        return Err(format!("must be at most {DAYS}d"));
+    }
+    Ok(length)
 }
 
 /// Unix milliseconds as a UTC instant, RFC 3339 to the millisecond; empty for 0, which means "never".
@@ -339,8 +341,9 @@ mod tests {
         assert_eq!(parse_duration("60s"), Ok(Duration::from_secs(60)));
         assert_eq!(parse_duration("5m"), Ok(Duration::from_secs(300)));
         assert_eq!(parse_duration("1h"), Ok(Duration::from_secs(3600)));
+        assert_eq!(parse_duration("7d"), parse_duration("168h"));
         assert_eq!(parse_duration("0s").unwrap_err(), "must be at least 1ms");
-        for text in ["300", "s", "1d", "-1s", "1.5s"] {
+        for text in ["300", "s", "1y", "-1s", "1.5s"] {
             assert!(parse_duration(text).unwrap_err().contains("300ms"), "{text}");
         }
     }

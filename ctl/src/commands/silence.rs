@@ -9,7 +9,7 @@ use drover_views::{DeletedSilencesView, SilenceView};
 
 use super::Session;
 use crate::failure::Result;
-use crate::units::{instant, parse_days, to_ms};
+use crate::units::{instant, parse_up_to_days, to_ms};
 
 /// The commands of `ctl alert` about silences.
 #[derive(Debug, Subcommand)]
@@ -19,7 +19,7 @@ pub enum SilenceCommand {
         /// Subject of the problems, e.g. host/host3, vm/db or cluster
         subject: String,
         /// Duration of the silence, e.g. 2h or 7d
-        #[arg(long = "for", value_parser = parse_days, value_name = "DURATION")]
+        #[arg(long = "for", value_parser = parse_up_to_days::<365>, value_name = "DURATION")]
         duration: Duration,
         /// Only problems of this kind, e.g. host_down [default: all]
         #[arg(long)]

@@ -13,7 +13,7 @@ use crate::client::RetryPolicy;
 use crate::failure::Result;
 use crate::output::print;
 use crate::setup::options::HostOptions;
-use crate::units::{instant, parse_days, parse_duration, to_ms};
+use crate::units::{instant, parse_up_to_days, to_ms};
 
 /// `ctl token …`
 #[derive(Debug, Subcommand)]
@@ -47,7 +47,7 @@ pub struct CreateTokenArgs {
     #[arg(long = "role", value_name = "ROLE[:LABEL]", value_parser = parse_role)]
     pub roles: Vec<NewRole>,
     /// Lifetime of the token, e.g. 12h or 365d, at most two years
-    #[arg(long, value_name = "DURATION", value_parser = parse_days, default_value = "90d")]
+    #[arg(long, value_name = "DURATION", value_parser = parse_up_to_days::<730>, default_value = "90d")]
     pub valid: Duration,
 }
 
@@ -61,7 +61,7 @@ pub struct JoinTokenArgs {
     #[arg(long, default_value_t = 1, value_name = "N", value_parser = clap::value_parser!(u32).range(1..))]
     pub uses: u32,
     /// Lifetime of the token, at most a week [default: 1h]
-    #[arg(long, value_parser = parse_duration, value_name = "DURATION")]
+    #[arg(long, value_parser = parse_up_to_days::<7>, value_name = "DURATION")]
     pub valid: Option<Duration>,
 }
 

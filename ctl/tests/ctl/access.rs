@@ -315,3 +315,26 @@ fn the_user_that_holds_the_feature_level_is_not_deleted() {
     assert!(refused.stderr.contains("--feature-level auto"), "{refused:?}");
     assert_eq!((refused.code, fake.calls("delete_user")), (Some(2), 0));
 }
+
+#[test]
+fn a_limit_in_days_is_stated_with_its_flag() {
+    let fake = Fake::start();
+    for (command, flag, days) in [
+        ("token create ci", "--valid", 730),
+        ("cluster join-token", "--valid", 7),
+        ("migrate vm1", "--deadline", 7),
+        ("vm upgrade vm1", "--deadline", 7),
+        ("host drain host1", "--deadline", 7),
+        ("cluster shutdown", "--force-after", 1),
+        ("alert silence host/host1", "--for", 365),
+    ] {
+        let ended = fake.run(&format!("{command} {flag} {}d", days + 1));
+        assert_eq!(ended.code, Some(2), "{ended:?}");
+        let limit = format!("at most {days}d");
+        assert!(
+            ended.stderr.contains(flag) && ended.stderr.contains(&limit),
+            "{ended:?}"
+        );
+    }
+    assert_eq!(fake.run("token create ci --valid 730d").code, Some(0));
+}

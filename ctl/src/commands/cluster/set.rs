@@ -127,7 +127,7 @@ pub enum Switch {
 
 fn parse_delay(text: &str) -> std::result::Result<Duration, String> {
     match text {
-        "0" | "0ms" | "0s" | "0m" | "0min" | "0h" => Ok(Duration::ZERO),
+        "0" | "0ms" | "0s" | "0m" | "0min" | "0h" | "0d" => Ok(Duration::ZERO),
         _ => parse_duration(text),
     }
 }

@@ -10,7 +10,7 @@ use crate::client::RetryPolicy;
 use crate::commands::Session;
 use crate::confirm::confirm;
 use crate::failure::{CliError, Exit, Result};
-use crate::units::{parse_duration, to_ms};
+use crate::units::{parse_up_to_days, to_ms};
 use crate::wait::{TimeoutArg, Wait, WaitStatus};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
@@ -34,7 +34,7 @@ pub struct ShutdownArgs {
     yes: bool,
     /// Time that each guest has to shut down before its VM is stopped. The three priorities take turns, so the whole
     /// shutdown can take three times as long [default: 3m]
-    #[arg(long, value_parser = parse_duration, value_name = "DURATION")]
+    #[arg(long, value_parser = parse_up_to_days::<1>, value_name = "DURATION")]
     force_after: Option<Duration>,
     /// Do not wait until the guests have stopped
     #[arg(long)]

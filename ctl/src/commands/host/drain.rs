@@ -17,7 +17,7 @@ use crate::commands::Session;
 use crate::failure::{CliError, Exit, Result};
 use crate::output::Output;
 use crate::side_effects;
-use crate::units::{parse_duration, to_ms};
+use crate::units::{parse_up_to_days, to_ms};
 use crate::wait::{Deadline, TimeoutArg, Wait, WaitStatus};
 
 /// Between two reads of a host whose VMs migrate, which takes minutes.
@@ -37,7 +37,7 @@ pub struct DrainArgs {
     #[arg(long, conflicts_with_all = ["deadline", "on_stuck", "no_wait"])]
     pub abort: bool,
     /// Fail the drain after this time [default: 30m, plus the time for local disks and for a bandwidth limit]
-    #[arg(long, value_parser = parse_duration, value_name = "DURATION")]
+    #[arg(long, value_parser = parse_up_to_days::<7>, value_name = "DURATION")]
     pub deadline: Option<Duration>,
     /// If a VM cannot be migrated: migrate the others and `fail` (default), retry (`wait`) until the deadline, or shut the guest down
     /// (`stop`) and start the VM elsewhere

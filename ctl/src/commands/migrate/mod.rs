@@ -21,7 +21,9 @@ use self::follow::{MigrationWatcher, aborted, stopped, timed_out, watch_lost};
 use self::progress::Progress;
 use super::Session;
 use crate::failure::{CliError, Exit, Result};
-use crate::units::{parse_bandwidth_limit, parse_duration, parse_streams, parse_throttle, to_ms};
+use crate::units::{
+    parse_bandwidth_limit, parse_duration, parse_streams, parse_throttle, parse_up_to_days, to_ms,
+};
 use crate::wait::{Deadline, TimeoutArg, Wait, WaitArgs, WaitStatus};
 
 /// `ctl migrate …`
@@ -38,7 +40,7 @@ pub struct MigrateArgs {
     #[arg(long, value_parser = parse_duration, value_name = "DURATION")]
     pub max_downtime: Option<Duration>,
     /// Abort the migration after this time; if post-copy is allowed, switch to it
-    #[arg(long, value_parser = parse_duration, value_name = "DURATION")]
+    #[arg(long, value_parser = parse_up_to_days::<7>, value_name = "DURATION")]
     pub deadline: Option<Duration>,
     /// Bandwidth limit in MiB per second or with a unit, e.g. 1.5G (1G = 1GB = 1024 MiB), or unlimited
     /// [default: migration policy]

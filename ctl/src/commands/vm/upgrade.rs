@@ -16,7 +16,7 @@ use crate::commands::migrate::follow::aborted;
 use crate::commands::migrate::policy::with_advice;
 use crate::commands::migrate::{self, dry_run, max_downtime_ms};
 use crate::failure::{CliError, Result};
-use crate::units::{parse_duration, to_ms};
+use crate::units::{parse_duration, parse_up_to_days, to_ms};
 use crate::wait::{Deadline, TimeoutArg};
 
 /// `ctl vm upgrade …`
@@ -36,7 +36,7 @@ pub struct UpgradeArgs {
     #[arg(long, value_parser = parse_duration, value_name = "DURATION")]
     pub max_downtime: Option<Duration>,
     /// Abort the upgrade of a VM after this time
-    #[arg(long, value_parser = parse_duration, value_name = "DURATION")]
+    #[arg(long, value_parser = parse_up_to_days::<7>, value_name = "DURATION")]
     pub deadline: Option<Duration>,
     /// Also replace VMMs that are up to date
     #[arg(long)]
