@@ -334,6 +334,9 @@ pub const ISSUE_FLOOR: u32 = 4;
 /// After a cluster restore, a paused run does not resume if any host's report shows that one of its volumes has moved away.
 pub const UNHEARD_MOVES: u32 = 4;
 
+/// The refusal of a VM that lacks its team's label names the label.
+pub const LABEL_HINTS: u32 = 4;
+
 /// The level that a controller needs to apply the command: the highest of its kind, its fields and their values.
 pub fn level_of(kind: &Kind) -> u32 {
     let of_values = match kind {

@@ -12,6 +12,7 @@ use super::permissions::Permissions;
 use super::scope::Scope;
 use super::targets::Target;
 use super::tokens::recheck_token;
+use crate::levels::LABEL_HINTS;
 use crate::limits::LABELS_MAX;
 use crate::state::State;
 
@@ -92,7 +93,7 @@ impl Principal<'_> {
             Scope::Visible => denied(""),
             Scope::Vms(targets) => targets.into_iter().try_for_each(|target| {
                 if !self.reaches(&target, if target.needs_all { least } else { Role::Viewer }) {
-                    return Err(target.refusal);
+                    return Err(self.refusal_of(state, target, least));
                 }
                 if !self.reaches(&target, least) {
                     return denied(" for this VM");
@@ -100,6 +101,23 @@ impl Principal<'_> {
                 self.check_added_labels(state, &target)
             }),
         }
+    }
+
+    /// The target's refusal. For a VM that gets new labels, it names those for which the caller has the role `least`.
+    fn refusal_of(&self, state: &State, target: Target<'_>, least: Role) -> ApiError {
+        let mut labels: Vec<String> = self
+            .permissions
+            .roles()
+            .into_iter()
+            .map(|role| role.vms)
+            .collect();
+        labels.retain(|label| self.permissions.may(least, Some(std::slice::from_ref(label))));
+        let refusal = target.refusal;
+        if target.labels_before.is_none() || labels.is_empty() || state.feature_level() < LABEL_HINTS {
+            return refusal;
+        }
+        let message = format!("{}; give it the label {}", refusal.message, labels.join(" or "));
+        ApiError::new(refusal.code, message).field(refusal.field)
     }
 
     fn reaches(&self, target: &Target<'_>, role: Role) -> bool {
