@@ -32,6 +32,20 @@ fn a_stopped_vm_is_moved_by_an_operation_with_progress() {
 }
 
 #[test]
+fn a_move_that_copies_nothing_says_so() {
+    let mut copied = operation(Succeeded);
+    copied.subjects.push("volume/data".to_owned());
+    for (record, is_empty) in [(operation(Succeeded), true), (copied, false)] {
+        let fake = cluster(v1::VmState::Stopped, vec![record]);
+        for line in ["migrate vm1 host2", "migrate vm1 host2 --detach"] {
+            let ended = fake.run(line);
+            assert_eq!(ended.code, Some(0), "{ended:?}");
+            assert_eq!(ended.stdout.contains("no data was moved"), is_empty, "{ended:?}");
+        }
+    }
+}
+
+#[test]
 fn a_detached_move_names_its_operation() {
     let fake = cluster(v1::VmState::Stopped, vec![operation(Running)]);
     let ended = fake.run("migrate vm1 --detach");

@@ -1,7 +1,7 @@
 //! `ctl migrate` of a VM that does not run: an operation moves its volumes. Ctrl-C cancels it.
 
 use drover_proto::{Code, rpc, v1};
-use drover_views::OperationView;
+use drover_views::{OperationState, OperationView};
 
 use crate::commands::Session;
 use crate::commands::operation::follow::{until_succeeded_or_cancel, with_wait_hint};
@@ -27,8 +27,16 @@ pub async fn run(
         Err(failure) => return Err(failure),
     };
     let id = begun.id.as_str();
+    let has_volume = begun
+        .subjects
+        .iter()
+        .any(|subject| subject.starts_with("volume/"));
+    let nothing_moved = (begun.state == OperationState::Succeeded && !has_volume).then(|| {
+        format!("no data was moved: {name} does not run, and its volumes need no copy; it gets a host when it starts")
+    });
     let Some(deadline) = deadline else {
-        let sentence = with_wait_hint(&format!("started to {}", begun.title), Some(id));
+        let sentence =
+            nothing_moved.unwrap_or_else(|| with_wait_hint(&format!("started to {}", begun.title), Some(id)));
         return session.out.done(&begun, &sentence);
     };
     let what = format!("the move of {name}");
@@ -40,6 +48,6 @@ pub async fn run(
     if let Ok(vm) = client.vm(&name).await {
         warn_of_failover_obstacle(session, &vm).await;
     }
-    let sentence = format!("operation {id} ({}) succeeded", ended.title);
+    let sentence = nothing_moved.unwrap_or_else(|| format!("operation {id} ({}) succeeded", ended.title));
     session.out.done(&ended, &sentence)
 }
