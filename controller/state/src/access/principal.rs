@@ -6,7 +6,7 @@
 use std::borrow::Cow;
 
 use drover_proto::v1::{CertificateInfo, Role, RoleBinding};
-use drover_proto::{ApiError, Code};
+use drover_proto::{ApiError, Code, text};
 
 use super::permissions::Permissions;
 use super::scope::Scope;
@@ -116,8 +116,8 @@ impl Principal<'_> {
         if target.labels_before.is_none() || labels.is_empty() || state.feature_level() < LABEL_HINTS {
             return refusal;
         }
-        let message = format!("{}; give it the label {}", refusal.message, labels.join(" or "));
-        ApiError::new(refusal.code, message).field(refusal.field)
+        let message = text![&refusal, "; give it the label ", labels.join(" or ")];
+        ApiError::typed(refusal.code, message).field(refusal.field)
     }
 
     fn reaches(&self, target: &Target<'_>, role: Role) -> bool {
