@@ -545,7 +545,6 @@ mod offset {
 
     ioctl_iow_nr!(KVM_SET_DEVICE_ATTR, KVMIO, 0xe1, kvm_device_attr);
     ioctl_iow_nr!(KVM_GET_DEVICE_ATTR, KVMIO, 0xe2, kvm_device_attr);
-    ioctl_iow_nr!(KVM_HAS_DEVICE_ATTR, KVMIO, 0xe3, kvm_device_attr);
 
     fn attr(value: *const i64) -> kvm_device_attr {
         kvm_device_attr {
@@ -556,17 +555,8 @@ mod offset {
         }
     }
 
-    /// Whether this vCPU's offset can be read and set.
-    pub fn offered(vcpu: &VcpuFd) -> bool {
-        // SAFETY: the kernel only looks the attribute up; `addr` is not used.
-        (unsafe { ioctl_with_ref(vcpu, KVM_HAS_DEVICE_ATTR(), &attr(std::ptr::null())) }) == 0
-    }
-
     /// The offset, where it can be read.
     pub fn get(vcpu: &VcpuFd) -> Option<i64> {
-        if !offered(vcpu) {
-            return None;
-        }
         let mut value = 0i64;
         let attr = attr(&raw mut value);
         // SAFETY: the kernel writes eight bytes to `addr`, which is a live `i64`.

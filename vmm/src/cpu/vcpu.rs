@@ -137,9 +137,12 @@ impl State {
 #[derive(Debug)]
 pub struct Gate {
     state: Mutex<State>,
+    /// The threads of present vCPUs wait here. Each notification wakes all of them.
     changed: Condvar,
     /// The threads of absent vCPUs wait here instead of at `changed`.
     added: Condvar,
+    /// Other threads wait here until all vCPUs have started or left, or the guest has ended.
+    settled: Condvar,
     deadline_ns: AtomicU64,
     throttle_percent: AtomicU32,
     ended: EventFd,
@@ -152,6 +155,7 @@ impl Gate {
             state: Mutex::default(),
             changed: Condvar::new(),
             added: Condvar::new(),
+            settled: Condvar::new(),
             deadline_ns: AtomicU64::new(0),
             throttle_percent: AtomicU32::new(0),
             ended,
@@ -213,11 +217,17 @@ impl Gate {
     pub fn stop(&self, cells: &[Arc<VcpuCell>]) {
         let mut state = self.state();
         state.wanted = false;
-        // vCPUs that are idle between two slices are outside the guest, and need no kick.
-        self.changed.notify_all();
+        self.settled.notify_all();
         while state.running > 0 {
-            state.kick_present(cells);
-            let waited = self.changed.wait_timeout(state, KICK_AGAIN);
+            let present = cells.partition_point(|cell| state.is_present(cell));
+            // A kicked thread needs the lock to leave. A vCPU that is added meanwhile does not enter.
+            drop(state);
+            // vCPUs that are idle between two slices are outside the guest, where a kick does not reach them.
+            self.changed.notify_all();
+            cells[..present].iter().for_each(|cell| cell.kick());
+            let waited = self
+                .settled
+                .wait_timeout_while(self.state(), KICK_AGAIN, |state| state.running > 0);
             state = waited.expect("no holder of the gate's lock panics").0;
         }
     }
@@ -284,7 +294,7 @@ impl Gate {
             if state.wanted {
                 state.first_running_at.get_or_insert_with(Instant::now);
             }
-            self.changed.notify_all();
+            self.settled.notify_all();
         }
     }
 
@@ -346,7 +356,7 @@ impl Gate {
             .saturating_sub(boottime_ns());
         let limit = START_TIMEOUT.min(Duration::from_nanos(lease_ns));
         let waited = self
-            .changed
+            .settled
             .wait_timeout_while(self.state(), limit, |state| state.starting() > 0);
         let late = waited.expect("no holder of the gate's lock panics").0.starting();
         if late > 0 {
@@ -366,9 +376,8 @@ impl Gate {
         if let Some(end) = end {
             self.conclude(&mut state, end);
         }
-        // Each notification wakes all parked vCPUs, and nobody waits for another count.
-        if state.running == 0 || state.end.is_some() {
-            self.changed.notify_all();
+        if state.running == 0 {
+            self.settled.notify_all();
         }
     }
 
@@ -380,10 +389,9 @@ impl Gate {
         // No reboot may follow.
         state.end.take_if(|end| end.is_reset());
         self.conclude(&mut state, GuestEnd::Failed(fault));
-        self.changed.notify_all();
         while state.running > 0 && Instant::now() < until {
             state.kick_present(cells);
-            let waited = self.changed.wait_timeout(state, KICK_AGAIN);
+            let waited = self.settled.wait_timeout(state, KICK_AGAIN);
             state = waited.expect("no holder of the gate's lock panics").0;
         }
         state.running == 0
@@ -391,6 +399,8 @@ impl Gate {
 
     fn conclude(&self, state: &mut State, end: GuestEnd) {
         state.end.get_or_insert(end);
+        self.changed.notify_all();
+        self.settled.notify_all();
         if let Err(error) = self.ended.write(1) {
             error!(%error, "cannot signal that the guest has stopped");
         }
