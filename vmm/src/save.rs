@@ -112,7 +112,7 @@ pub fn decode(bytes: &[u8]) -> Result<Saved, ApiError> {
     decode_part(bytes, None)
 }
 
-/// `possible`: the number of the VM's vCPUs, if the state may leave some out.
+/// `possible`: the number of the VM's vCPUs, if the state follows a [`description`].
 fn decode_part(bytes: &[u8], possible: Option<u32>) -> Result<Saved, ApiError> {
     if bytes.len() > SAVE_BYTES_MAX {
         return Err(bad(format!(
@@ -135,12 +135,15 @@ fn decode_part(bytes: &[u8], possible: Option<u32>) -> Result<Saved, ApiError> {
         )));
     }
     let mut vcpus = Vec::with_capacity(save.vcpus.len());
-    for (want, vcpu) in (0u32..).zip(save.vcpus) {
+    for (want, mut vcpu) in (0u32..).zip(save.vcpus) {
         if vcpu.id != want {
             return Err(bad(format!(
                 "the saved state has vCPU {} in the position of vCPU {want}",
                 vcpu.id
             )));
+        }
+        if possible.is_some() {
+            description::pad_xsave(&mut vcpu.xsave);
         }
         vcpus.push(decode_vcpu(vcpu).map_err(|fault| bad(format!("vCPU {want}: {}", fault.message)))?);
     }
@@ -294,6 +297,10 @@ fn decode_serial(save: SerialSave) -> Result<SavedSerial, ApiError> {
 
 /// Encodes a state.
 pub fn encode(saved: &Saved) -> Vec<u8> {
+    encode_with(saved, encode_vcpu)
+}
+
+fn encode_with(saved: &Saved, encode_vcpu: impl Fn(u32, &SavedVcpu) -> VcpuSave) -> Vec<u8> {
     let [master, slave, ioapic] = &saved.irqchip.chips;
     let save = VmSave {
         device_model: saved.device_model,

@@ -18,6 +18,7 @@ use tracing::{info, warn};
 use super::opened::IncomingResources;
 use super::{Core, Machine, incoming, outgoing, spawn, watch_loop};
 use crate::devices::device_manager::DeviceSpec;
+use crate::save::{self, description};
 use crate::sys::time::boottime_ns;
 use crate::vm::{Shape, Vm};
 
@@ -282,11 +283,10 @@ impl Machine {
         if !core.permission.is_handed_over() {
             return Err(ApiError::new(Code::Cancelled, "the migration was aborted"));
         }
-        let saved = match is_described {
-            true => self.built().save_undescribed()?,
-            false => self.built().save()?,
-        };
-        Ok(crate::save::encode(&saved))
+        Ok(match is_described {
+            true => description::encode_state(&self.built().save_undescribed()?),
+            false => save::encode(&self.built().save()?),
+        })
     }
 
     fn check_current(core: &Core, id: &str) -> Result<(), ApiError> {

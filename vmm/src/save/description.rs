@@ -2,16 +2,23 @@
 //!
 //! It has what cannot change while the guest runs: each vCPU's CPUID, and everything that distinguishes an absent vCPU
 //! from a new one. An absent vCPU has never run, because vCPUs cannot be removed. The state then has no CPUID, and only
-//! the vCPUs that the guest has accepted by the pause. Snapshots never use this.
+//! the vCPUs that the guest has accepted by the pause. Their XSAVE areas lack the zeroes at the end, which can be half of the
+//! state. Snapshots never use this.
 
 use drover_migration::codec::CPU_DESCRIPTION_BYTES_MAX;
 use drover_proto::ApiError;
 use drover_proto::v1::{CpuidEntry, Msr};
 use drover_vmm_config::VCPUS_MAX;
-use kvm_bindings::{KVM_MAX_CPUID_ENTRIES, kvm_cpuid_entry2, kvm_msr_entry};
+use kvm_bindings::{KVM_MAX_CPUID_ENTRIES, kvm_cpuid_entry2, kvm_msr_entry, kvm_xsave};
 use prost::Message;
 
-use super::{MSRS_MAX, Saved, bad, cpuid_entry, decode_part, encode_cpuid, encode_msrs, msr_entry};
+use super::{
+    MSRS_MAX, Saved, bad, cpuid_entry, decode_part, encode_cpuid, encode_msrs, encode_vcpu, encode_with,
+    msr_entry,
+};
+
+/// An XSAVE area is cut at a multiple of this size.
+const XSAVE_STEP_BYTES: usize = 64;
 
 /// The description of a guest's CPU.
 #[derive(Debug, PartialEq)]
@@ -151,6 +158,23 @@ impl CpuDescription {
     }
 }
 
+/// Encodes the state that follows a description.
+pub(crate) fn encode_state(saved: &Saved) -> Vec<u8> {
+    encode_with(saved, |id, vcpu| {
+        let mut save = encode_vcpu(id, vcpu);
+        let mut steps = save.xsave.chunks(XSAVE_STEP_BYTES);
+        let last = steps.rposition(|step| step != [0; XSAVE_STEP_BYTES]);
+        // A copy, so that the next vCPU reuses the whole area's memory.
+        save.xsave = save.xsave[..last.map_or(0, |last| (last + 1) * XSAVE_STEP_BYTES)].to_vec();
+        save
+    })
+}
+
+/// Appends the zeroes that [`encode_state`] has left out.
+pub(super) fn pad_xsave(xsave: &mut Vec<u8>) {
+    xsave.resize(xsave.len().max(size_of::<kvm_xsave>()), 0);
+}
+
 #[cfg(test)]
 mod tests {
     use proptest::prelude::*;
@@ -174,6 +198,18 @@ mod tests {
         CpuDescription {
             cpuids: (0..vcpus).map(|id| vec![leaf(id << 24)]).collect(),
             absent: (0..absent).map(vcpu).collect(),
+        }
+    }
+
+    #[test]
+    fn an_xsave_area_is_sent_without_its_last_zeroes_and_arrives_whole() {
+        for word in [0, 15, 16, 207, 1023] {
+            let mut saved = sample(1);
+            saved.vcpus[0].xsave.region[word] = 1 << 31;
+            let (whole, state) = (encode(&saved), encode_state(&saved));
+            assert!(whole.len() - state.len() >= (1023 - word) / 16 * 64, "{word}");
+            let arrived = described(1, 0).decode_state(&state).unwrap();
+            assert_eq!(arrived.vcpus[0].xsave.region, saved.vcpus[0].xsave.region);
         }
     }
 
