@@ -6,7 +6,7 @@ use std::fs;
 use std::path::Path;
 use std::sync::mpsc::{RecvTimeoutError, Sender, channel};
 use std::thread::JoinHandle;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use anyhow::{Result, anyhow};
 use nix::time::ClockId;
@@ -15,9 +15,9 @@ use nix::unistd::Pid;
 /// Between two samples: what a process uses after its last sample is missed.
 const SAMPLE_INTERVAL: Duration = Duration::from_millis(10);
 
-/// The vCPUs' times are read again only after this multiple of the time that it took. That needs two files for each thread, and
-/// with 128 vCPUs would otherwise occupy half a processor.
-const THREADS_REST_FACTOR: u32 = 25;
+/// If a process has more vCPUs, their times are read only at the end. That needs two files for each thread, and with 128 vCPUs
+/// would otherwise occupy half a processor.
+const SAMPLED_VCPUS_MAX: usize = 16;
 
 /// What the processes used since the meter was started.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
@@ -43,6 +43,7 @@ pub struct Meter {
 struct ProcessUsage {
     cpu_ns: u64,
     vcpu_ns: u64,
+    vcpus: usize,
     anon_kib: u64,
 }
 
@@ -58,7 +59,6 @@ impl Meter {
                 .max()
                 .unwrap_or_default();
             let (mut now, mut peak_kib, mut found) = (before.clone(), rest_kib, false);
-            let mut threads_due = Instant::now();
             loop {
                 let finished = ended.recv_timeout(SAMPLE_INTERVAL) != Err(RecvTimeoutError::Timeout);
                 if !found {
@@ -66,20 +66,16 @@ impl Meter {
                     found = !new.is_empty();
                     now.extend(new.into_iter().map(|pid| (pid, ProcessUsage::default())));
                 }
-                let began = Instant::now();
-                let with_threads = finished || began >= threads_due;
                 for (&pid, last) in &mut now {
-                    let current = if with_threads {
+                    let current = if finished || last.vcpus <= SAMPLED_VCPUS_MAX {
                         read_usage(pid)
                     } else {
                         read_totals(pid)
                     };
                     last.cpu_ns = last.cpu_ns.max(current.cpu_ns);
                     last.vcpu_ns = last.vcpu_ns.max(current.vcpu_ns);
+                    last.vcpus = last.vcpus.max(current.vcpus);
                     peak_kib = peak_kib.max(current.anon_kib);
-                }
-                if with_threads {
-                    threads_due = began + began.elapsed() * THREADS_REST_FACTOR;
                 }
                 if finished {
                     return usage(&before, &now, [rest_kib, peak_kib]);
@@ -138,14 +134,16 @@ fn read_usage(pid: Pid) -> ProcessUsage {
     let run_ns = |thread: &Path| read(thread, "schedstat").split(' ').next()?.parse::<u64>().ok();
     ProcessUsage {
         vcpu_ns: vcpus.iter().filter_map(|thread| run_ns(thread)).sum(),
+        vcpus: vcpus.len(),
         ..read_totals(pid)
     }
 }
 
-/// Like [`read_usage`], without the time of the vCPUs.
+/// Like [`read_usage`], without the vCPUs.
 fn read_totals(pid: Pid) -> ProcessUsage {
     ProcessUsage {
         vcpu_ns: 0,
+        vcpus: 0,
         cpu_ns: cpu_ns(pid).unwrap_or_default(),
         anon_kib: anon_kib_in(&fs::read_to_string(format!("/proc/{pid}/status")).unwrap_or_default()),
     }
