@@ -43,8 +43,8 @@ pub mod feature {
     /// Some page streams are a reserve, so the target reports only those that have carried pages. Offered only by a source
     /// that has a reserve.
     pub const RESERVE_STREAMS: u32 = 1 << 18;
-    /// The guest's CPU is described before the first round and the pause, and the state leaves out what was described.
-    /// Offered only for a VM that can do so.
+    /// The guest's CPU is described before the first round and the pause, and the state leaves out what was described
+    /// and the zeroes at the end of each XSAVE area. Offered only for a VM that can do so.
     pub const CPU_DESCRIPTION: u32 = 1 << 19;
     /// All features of this build for transferring memory and state.
     pub const ALL: u32 = LATE_PAGES | ALL_POST_COPY | PAGE_LISTS | ENCODED | EARLY_STATE | OVERLAPPING_ROUNDS;
