@@ -42,11 +42,11 @@ pub async fn check_not_removed(member: &Member) -> Result<()> {
     }
     let remedy = match member.controller {
         false => format!(
-            "or run `systemctl stop drover-agent && rm {DIR}/{AGENT_FILE}`, and join with an unused token"
+            "or run `systemctl stop drover-agent && rm -r {DIR}/{AGENT_FILE} {DATA_DIR}/agent`, and join with an unused token"
         ),
         true => format!(
             "or, if this machine's controller was removed too, stop drover-agent and drover-controller, delete {DIR}/{AGENT_FILE}, \
-             {DIR}/{CONTROLLER_FILE} and {DATA_DIR}/controller, and join with an unused token"
+             {DIR}/{CONTROLLER_FILE}, {DATA_DIR}/agent and {DATA_DIR}/controller, and join with an unused token"
         ),
     };
     match is_registered(&member.host_context(), &member.name).await {
