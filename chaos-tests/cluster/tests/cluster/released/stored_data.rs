@@ -16,6 +16,7 @@ use drover_chaos_cluster::process::{Daemon, Spawner};
 use drover_chaos_cluster::vmm_groups::VmmGroups;
 use drover_chaos_cluster::{Client, Console, await_some, await_within, wait_timeout};
 use drover_pki::{ClusterCa, Credentials, IdentityKind};
+use drover_proto::cpu::tsc_rates_match;
 use drover_proto::v1::{Host, HostState};
 use nix::sched::{CloneFlags, unshare};
 use serde_json::{Value, json};
@@ -413,9 +414,20 @@ fn hosts_run_the_stored_vm() {
     stored.ctl(&format!("migrate {VM}")).expect("the VM migrates");
     console.await_more(&client, 2);
 
-    // The snapshot's memory runs only on a CPU with the features of the one on which it was taken.
+    // The snapshot's memory runs only on a CPU with the features and the TSC rate of the one on which it was taken.
+    let host = client.hosts().expect("the hosts").remove(0);
+    let cpu = host.spec.and_then(|spec| spec.kvm_cpu).expect("its CPU is known");
+    let has_other_rate = |why: &str| {
+        let rate = why
+            .split_once("the guest's runs at ")
+            .and_then(|(_, rest)| rest.split(' ').next()?.parse().ok());
+        !cpu.tsc_scaling && rate.is_some_and(|khz| !tsc_rates_match(khz, cpu.tsc_khz))
+    };
     match stored.ctl(&format!("vm snapshot restore {VM} s1 --as copy")) {
         Ok(_) => drop(client.await_running("copy")),
-        Err(why) => assert!(why.contains("CPU features") || why.contains("CPU from"), "{why}"),
+        Err(why) => assert!(
+            why.contains("CPU features") || why.contains("CPU from") || has_other_rate(&why),
+            "{why}"
+        ),
     }
 }
