@@ -251,8 +251,8 @@ fn libraries_of(program: &Path) -> Result<Vec<PathBuf>, Error> {
     if !is_elf || !is_runnable() {
         return Ok(Vec::new());
     }
-    // It fails for a static program.
-    let Ok(lines) = text(Command::new("ldd").arg(program)) else {
+    // It fails for a static program. The host searches only the default folders for libraries.
+    let Ok(lines) = text(Command::new("ldd").arg(program).env_remove("LD_LIBRARY_PATH")) else {
         return Ok(Vec::new());
     };
     libraries_in(&lines).map_err(|line| Error::NoLibrary {
