@@ -102,7 +102,8 @@ def test_disabling_an_account_names_the_sessions_that_stop_working(service: Serv
     service.call("POST", "SessionService/Sessions", {"UserName": "cy", "Password": PASSWORD})
     changed = service.call("PATCH", f"{ACCOUNTS}/cy", {"Enabled": False}).json()
     (message,) = changed["@Message.ExtendedInfo"]
-    assert "while their user is disabled. (token/" in message["Message"]
+    assert message["Message"].startswith("These tokens and sessions stop working.")
+    assert "(token/" in message["Message"]
     assert "@Message.ExtendedInfo" not in service.get(f"{ACCOUNTS}/cy")
 
 
