@@ -119,7 +119,7 @@ pub async fn run(mut session: Session, command: &MaintenanceCommand) -> Result<(
         ..Run::default()
     };
     let noted = Noted::new(&cluster, new)?;
-    let unfinished = noted.unfinished();
+    let unfinished = noted.unfinished(|name| find(&known, name).is_some());
     let is_noted = unfinished.is_some();
     if let Some((mut begun, changed_ms)) = unfinished.filter(|_| !args.anew) {
         refuse_if_idle(&begun, changed_ms, &known)?;
@@ -138,7 +138,7 @@ pub async fn run(mut session: Session, command: &MaintenanceCommand) -> Result<(
         return show_plans(session, args, left).await;
     }
     noted.prepare()?;
-    if args.anew {
+    if args.anew || !is_noted {
         noted.discard()?;
     }
     let all = async {
@@ -198,11 +198,16 @@ fn chosen(args: &MaintenanceArgs, known: &[v1::Host]) -> Result<Vec<String>> {
     })
 }
 
-/// The cluster's hosts that the run has yet to do, in their order.
+fn find<'a>(known: &'a [v1::Host], name: &str) -> Option<&'a v1::Host> {
+    let is_named = |host: &&v1::Host| host.spec.as_ref().is_some_and(|spec| spec.name == name);
+    known.iter().find(is_named)
+}
+
+/// The hosts that the run has yet to do, in their order.
 fn remaining(run: &Run, known: &[v1::Host]) -> Vec<String> {
     let ranks = ceph_ranks(known, run.monitors_first);
     let mut left = run.hosts.clone();
-    left.retain(|host| ranks.contains_key(host) && !run.done.contains(host));
+    left.retain(|host| !run.done.contains(host));
     left.sort_by_key(|host| ranks.get(host).copied());
     left
 }
@@ -246,12 +251,7 @@ fn refuse_if_other(run: &Run, exec: &str, hosts: &[String]) -> Result<()> {
 fn refuse_cordoned(run: &Run, left: &[String], known: &[v1::Host], is_noted: bool) -> Result<()> {
     let (mut obstacles, mut others) = (Vec::new(), Vec::new());
     for name in left {
-        let is_named = |host: &&v1::Host| host.spec.as_ref().is_some_and(|spec| spec.name == *name);
-        match known
-            .iter()
-            .find(is_named)
-            .and_then(|host| foreign_cordon(name, host))
-        {
+        match find(known, name).and_then(|host| foreign_cordon(name, host)) {
             Some(obstacle) if !run.ran.contains_key(name) => obstacles.push(format!("{name}: {obstacle}")),
             _ => others.push(name.as_str()),
         }

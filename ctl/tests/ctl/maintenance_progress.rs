@@ -70,6 +70,30 @@ fn a_cordoned_host_can_be_left_out_of_an_unfinished_run_as_advised() {
 }
 
 #[test]
+fn a_run_continues_without_a_host_that_was_removed() {
+    let fake = three_hosts();
+    maintenance_run(&fake, "--hosts host2,host3,host1", FAILS_ON_HOST3);
+    fake.state().hosts.remove(1);
+    let refused = maintenance_run(&fake, "--hosts host3", FAILS_ON_HOST3);
+    assert!(refused.stderr.contains("0 of 2 hosts are done"), "{refused:?}");
+    let (options, _) = advised(&refused).split_once(", or").unwrap();
+    assert_eq!(options, "--hosts host3,host1");
+    assert_eq!(maintenance_run(&fake, options, FAILS_ON_HOST3).stdout, "host3\n");
+}
+
+#[test]
+fn a_run_whose_hosts_were_all_removed_is_replaced() {
+    let fake = three_hosts();
+    maintenance_run(&fake, "--hosts host3", "false");
+    fake.state().hosts.remove(2);
+    assert_eq!(
+        maintenance_run(&fake, "--hosts host2", "echo new; false").stdout,
+        "new\n"
+    );
+    assert!(fs::read_to_string(record(&fake)).unwrap().contains("echo new"));
+}
+
+#[test]
 fn a_new_run_names_the_host_that_the_discarded_one_left_drained() {
     let fake = three_hosts();
     maintenance_run(&fake, "--hosts host3", "false");

@@ -48,8 +48,9 @@ impl Noted {
         })
     }
 
-    /// The run in the file, and when it last advanced in Unix milliseconds.
-    pub fn unfinished(&self) -> Option<(Run, u64)> {
+    /// The run in the file, and when it last advanced in Unix milliseconds. It loses the hosts that have left the cluster,
+    /// and is over if they were all of its hosts.
+    pub fn unfinished(&self, exists: impl Fn(&str) -> bool) -> Option<(Run, u64)> {
         let mut run: Run = serde_json::from_slice(&std::fs::read(&self.path).ok()?).ok()?;
         let changed = std::fs::metadata(&self.path).and_then(|file| file.modified());
         let changed_ms = changed.map_or(0, unix_ms);
@@ -58,7 +59,11 @@ impl Noted {
         for host in &run.done {
             run.done_ms.entry(host.clone()).or_insert(changed_ms);
         }
-        Some((run, changed_ms))
+        run.hosts.retain(|host| exists(host));
+        run.done.retain(|host| exists(host));
+        run.done_ms.retain(|host, _| exists(host));
+        run.ran.retain(|host, _| exists(host));
+        (!run.hosts.is_empty()).then_some((run, changed_ms))
     }
 
     pub fn run(&self) -> MutexGuard<'_, Run> {
