@@ -40,19 +40,27 @@ pub async fn check_not_removed(member: &Member) -> Result<()> {
     if !member.host {
         return Ok(());
     }
-    let remedy = match member.controller {
+    let outcome = is_registered(&member.host_context(), &member.name).await;
+    outcome
+        .map(drop)
+        .map_err(|failure| with_removal_remedy(failure, member.controller))
+}
+
+/// Only a removed host may delete its folders. One whose certificate or CA was revoked may still run VMs.
+fn with_removal_remedy(failure: CliError, is_controller: bool) -> CliError {
+    if failure.exit != Exit::Denied || failure.field != "host" {
+        return failure;
+    }
+    let remedy = match is_controller {
         false => format!(
             "or run `systemctl stop drover-agent && rm -r {DIR}/{AGENT_FILE} {DATA_DIR}/agent`, and join with an unused token"
         ),
         true => format!(
-            "or, if this machine's controller was removed too, stop drover-agent and drover-controller, delete {DIR}/{AGENT_FILE}, \
-             {DIR}/{CONTROLLER_FILE}, {DATA_DIR}/agent and {DATA_DIR}/controller, and join with an unused token"
+            "or, if this machine's controller was removed too, run `systemctl stop drover-agent drover-controller && \
+             rm -r {DIR}/{AGENT_FILE} {DIR}/{CONTROLLER_FILE} {DATA_DIR}/agent {DATA_DIR}/controller`, and join with an unused token"
         ),
     };
-    match is_registered(&member.host_context(), &member.name).await {
-        Err(failure) if failure.exit == Exit::Denied => Err(failure.followed_by(&remedy)),
-        outcome => outcome.map(drop),
-    }
+    failure.followed_by(&remedy)
 }
 
 pub async fn start(member: &Member, timeout: Duration, out: Output) -> Result<()> {
@@ -152,4 +160,22 @@ pub fn systemctl(words: &[&str]) -> Result<()> {
         words.join(" "),
         String::from_utf8_lossy(&ended.stderr).trim()
     )))
+}
+
+#[cfg(test)]
+mod tests {
+    use drover_proto::ApiError;
+
+    use super::*;
+
+    #[test]
+    fn only_a_removed_host_is_told_to_delete_its_folders() {
+        let revoked = ApiError::new(Code::Denied, "revoked");
+        let removed = ApiError::new(Code::Denied, "removed").field("host");
+        for is_controller in [false, true] {
+            let message = |fault: &ApiError| with_removal_remedy(fault.clone().into(), is_controller).message;
+            assert!(message(&removed).contains(DATA_DIR));
+            assert_eq!(message(&revoked), "revoked");
+        }
+    }
 }

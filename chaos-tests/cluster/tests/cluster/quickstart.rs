@@ -387,12 +387,16 @@ fn rejoin_removed_host(lab: &Lab) {
         "ctl join {} --pool archive=/mnt/shared --bridge lan=br0",
         token_in(&line)
     );
-    let (is_well, said) = lab.try_on("node4", &join);
+    assert_has(&join_after_remedy(lab, "node4", &join), "is a host of");
+}
+
+fn join_after_remedy(lab: &Lab, machine: &str, join: &str) -> String {
+    let (is_well, said) = lab.try_on(machine, join);
     assert!(!is_well && !said.contains("starting drover-agent"), "{said}");
-    assert_has(&said, "host node4 was removed from the cluster");
+    assert_has(&said, &format!("host {machine} was removed from the cluster"));
     let remedy = said.split('`').find(|part| part.starts_with("systemctl"));
-    lab.on("node4", remedy.expect("a remedy"));
-    assert_has(&lab.on("node4", &join), "is a host of");
+    lab.on(machine, remedy.expect("a remedy"));
+    lab.on(machine, join)
 }
 
 /// A VM in a network with NAT answers its gateway through the tunnels of every host, also of one that was set up without tunnels.
@@ -669,6 +673,31 @@ fn powering_the_machines_off_in_turn_shuts_the_last_ones_guests_down() {
         assert_has(&log, "the power button is pressed");
         assert_has(&log, "VMM_STATE_EXITED");
     }
+}
+
+#[test]
+fn a_removed_host_and_controller_joins_again_with_the_printed_remedy() {
+    let Some(lab) = installed_or_skip(&MACHINES[..3]) else {
+        return;
+    };
+    form_cluster(&lab);
+    let is_complete = |said: &str| {
+        let status: Value = serde_json::from_str(said).unwrap_or_default();
+        let found = &status["availability"];
+        said.matches(r#""follower""#).count() == 2
+            && (0..3).all(|at| found["witnesses"][at]["answers"] == true)
+            && found["hosts_with_witnesses"] == 3
+    };
+    lab.await_on("node1", "ctl cluster status -o json", is_complete);
+    lab.on(
+        "node1",
+        "ctl host drain node3 && ctl host remove node3 && ctl controller remove node3",
+    );
+    lab.await_on("node1", "ctl ca revoked", |said| said.contains("node3"));
+    let line = lab.on("node1", "ctl cluster join-token --controller");
+    let join = format!("ctl join {}", token_in(&line));
+    join_after_remedy(&lab, "node3", &join);
+    lab.await_on("node3", "ctl cluster status -o json", is_complete);
 }
 
 #[test]
