@@ -118,6 +118,11 @@ impl State {
         self.absent.first().is_none_or(|first| cell.id < first.id)
     }
 
+    /// The present vCPUs among `cells`, which are sorted by id.
+    fn present<'a>(&self, cells: &'a [Arc<VcpuCell>]) -> &'a [Arc<VcpuCell>] {
+        &cells[..cells.partition_point(|cell| self.is_present(cell))]
+    }
+
     /// Number of vCPUs that should run, but have not reached `KVM_RUN` yet.
     fn starting(&self) -> usize {
         if !self.wanted || self.end.is_some() {
@@ -127,9 +132,7 @@ impl State {
     }
 
     fn kick_present(&self, cells: &[Arc<VcpuCell>]) {
-        for cell in cells.iter().filter(|cell| self.is_present(cell)) {
-            cell.kick();
-        }
+        self.present(cells).iter().for_each(|cell| cell.kick());
     }
 }
 
@@ -219,12 +222,12 @@ impl Gate {
         state.wanted = false;
         self.settled.notify_all();
         while state.running > 0 {
-            let present = cells.partition_point(|cell| state.is_present(cell));
+            let present = state.present(cells);
             // A kicked thread needs the lock to leave. A vCPU that is added meanwhile does not enter.
             drop(state);
             // vCPUs that are idle between two slices are outside the guest, where a kick does not reach them.
             self.changed.notify_all();
-            cells[..present].iter().for_each(|cell| cell.kick());
+            present.iter().for_each(|cell| cell.kick());
             let waited = self
                 .settled
                 .wait_timeout_while(self.state(), KICK_AGAIN, |state| state.running > 0);
