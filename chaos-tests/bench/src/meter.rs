@@ -3,7 +3,7 @@
 
 use std::collections::HashMap;
 use std::fs;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::mpsc::{RecvTimeoutError, Sender, channel};
 use std::thread::JoinHandle;
 use std::time::Duration;
@@ -15,8 +15,8 @@ use nix::unistd::Pid;
 /// Between two samples: what a process uses after its last sample is missed.
 const SAMPLE_INTERVAL: Duration = Duration::from_millis(10);
 
-/// If a process has more vCPUs, their times are read only at the end. That needs two files for each thread, and with 128 vCPUs
-/// would otherwise occupy half a processor.
+/// If a process has more vCPUs, their times are read only at the end. Each sample reads two files for each thread, which would
+/// occupy half a processor with 128 vCPUs.
 const SAMPLED_VCPUS_MAX: usize = 16;
 
 /// What the processes used since the meter was started.
@@ -123,9 +123,8 @@ pub fn cpu_less_vcpus(pid: Pid) -> Duration {
 
 /// Reads the usage of a process; zero if it has ended.
 fn read_usage(pid: Pid) -> ProcessUsage {
-    let read = |folder: &Path, file| fs::read_to_string(folder.join(file)).unwrap_or_default();
-    let process = Path::new("/proc").join(pid.to_string());
-    let threads = fs::read_dir(process.join("task")).into_iter().flatten().flatten();
+    let threads = fs::read_dir(folder_of(pid).join("task"));
+    let threads = threads.into_iter().flatten().flatten();
     // Listed first, so that both times are read at nearly the same moment.
     let vcpus: Vec<_> = threads
         .map(|thread| thread.path())
@@ -145,8 +144,17 @@ fn read_totals(pid: Pid) -> ProcessUsage {
         vcpu_ns: 0,
         vcpus: 0,
         cpu_ns: cpu_ns(pid).unwrap_or_default(),
-        anon_kib: anon_kib_in(&fs::read_to_string(format!("/proc/{pid}/status")).unwrap_or_default()),
+        anon_kib: anon_kib_in(&read(&folder_of(pid), "status")),
     }
+}
+
+fn folder_of(pid: Pid) -> PathBuf {
+    Path::new("/proc").join(pid.to_string())
+}
+
+/// The file's text; empty if its process or thread has ended.
+fn read(folder: &Path, file: &str) -> String {
+    fs::read_to_string(folder.join(file)).unwrap_or_default()
 }
 
 /// The processor time of all threads of a process. Its clock is exact, while `/proc` counts ticks of 10 ms.
