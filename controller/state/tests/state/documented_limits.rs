@@ -20,10 +20,15 @@ fn constants() -> Vec<(&'static str, u64)> {
         ("Shortest lease without witnesses", LEASE_WITHOUT_WITNESSES_MS_MIN),
         ("Longest lease", LEASE_MS_MAX),
         ("Start delay", START_DELAY_MS_MAX),
+        ("Time for each guest in a cluster shutdown", SHUTDOWN_MS_MAX),
         ("Active operations", OPERATIONS_ACTIVE_MAX as u64),
         (
             "Active operations of a team's user",
             OPERATIONS_OF_TEAM_USER_MAX as u64,
+        ),
+        (
+            "Active operations that one user's clients drive, such as imports",
+            CLIENT_OPERATIONS_OF_USER_MAX as u64,
         ),
         (
             "Backup of the cluster's state",
@@ -82,6 +87,8 @@ fn constants() -> Vec<(&'static str, u64)> {
         ),
         ("`--verify-days`", BACKUP_VERIFY_DAYS_MAX),
         ("`--concurrency`", BACKUP_CONCURRENCY_MAX),
+        ("Concurrent backup jobs of a host", HOST_BACKUP_JOBS_MAX as u64),
+        ("`--object-lock-days`", BACKUP_DAYS_MAX),
         ("CA certificates of a store", BACKUP_CA_BYTES_MAX as u64),
         ("Networks", NETWORKS_MAX as u64),
         ("Bridges of a host", HOST_NETWORKS_MAX as u64),
@@ -118,6 +125,10 @@ fn constants() -> Vec<(&'static str, u64)> {
         ("Validity of a token", TOKEN_MS_MAX),
         ("Validity of a token with single sign-on", SSO_TOKEN_MS_MAX),
         ("Valid join tokens", JOIN_TOKENS_MAX as u64),
+        (
+            "Machines that join with one token",
+            u64::from(JOIN_TOKEN_USES_MAX),
+        ),
         ("Validity of a join token", JOIN_TOKEN_MS_MAX),
         ("Revoked users, monitors and keys", REVOCATIONS_MAX as u64),
         ("Notification targets", NOTIFY_TARGETS_MAX as u64),
