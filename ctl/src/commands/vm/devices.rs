@@ -273,19 +273,45 @@ pub(super) async fn until(
     status: impl Fn(&v1::Vm) -> WaitStatus,
 ) -> Result<v1::Vm> {
     let wait = Wait::new(session.out, what, Deadline::after(timeout));
-    let named = |vm: &v1::Vm| match status(vm) {
+    let explained = |vm: &v1::Vm| explain(name, vm, status(vm));
+    wait.until(async || session.client.vm(name).await, explained)
+        .await
+}
+
+/// Names the VM in a failure, and its host if that is why nothing happens.
+fn explain(name: &str, vm: &v1::Vm, status: WaitStatus) -> WaitStatus {
+    match status {
         WaitStatus::Failed(mut failure) => {
             failure.message = format!("{name}: {}", failure.message);
             WaitStatus::Failed(failure)
         }
+        WaitStatus::Pending(_) if vm.state() == v1::VmState::Unknown => WaitStatus::Pending(format!(
+            "its host is down; wait for it, or run `ctl host confirm-off {}` after it is off",
+            vm.placement.as_ref().map_or("HOST", |placement| &placement.host)
+        )),
         other => other,
-    };
-    wait.until(async || session.client.vm(name).await, named).await
+    }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_wait_for_a_device_blames_a_dead_host_and_not_the_guest() {
+        let waits_for = |state: v1::VmState| {
+            let vm = v1::Vm {
+                state: state.into(),
+                ..Default::default()
+            };
+            match explain("web", &vm, WaitStatus::Pending("the guest".into())) {
+                WaitStatus::Pending(cause) => cause,
+                _ => panic!("the wait has ended"),
+            }
+        };
+        assert_eq!(waits_for(v1::VmState::Running), "the guest");
+        assert!(waits_for(v1::VmState::Unknown).starts_with("its host is down"));
+    }
 
     #[test]
     fn an_address_of_a_nic_has_no_prefix_length() {
