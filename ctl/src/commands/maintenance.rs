@@ -10,23 +10,25 @@
 //! What is done is noted on this machine after each step, beside the development cluster's folder. So a run that stopped, or was killed, goes on when the same
 //! command is typed again; the drains themselves are the cluster's, and go on in any case.
 
+mod args;
 mod progress;
+mod start;
 
-use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::time::{Duration, Instant, SystemTime};
 
-use clap::{Args, Subcommand};
-use drover_proto::rpc;
-use drover_proto::v1;
+use drover_proto::{ApiError, Code, rpc, v1};
 use drover_views::requests::Drain;
-use drover_views::{DrainPlanView, MemberRole, OnStuck};
+use drover_views::{DrainPlanView, MemberRole};
 use futures_util::future::join_all;
 use tokio::process::{Child, Command};
 use tokio::task::spawn_blocking;
 use tokio::time::timeout;
 
-use self::progress::{Noted, Run, each_once, unix_ms};
+use self::args::MaintenanceArgs;
+pub use self::args::MaintenanceCommand;
+use self::progress::{Noted, Run, unix_ms};
+use self::start::{REASON, Start, down_remedy, foreign_cordon};
 use super::Session;
 use super::host::drain::{emptied, returned};
 use super::vm::upgrade;
@@ -35,73 +37,14 @@ use crate::dev::process;
 use crate::failure::{CliError, Exit, Result};
 use crate::output::Output;
 use crate::side_effects;
-use crate::text::quoted;
-use crate::units::{instant, parse_duration};
+use crate::units::instant;
 use crate::wait::{Deadline, POLL_INTERVAL, Wait, WaitStatus};
-
-/// Of a run's cordons.
-const REASON: &str = "maintenance run";
-
-/// After a longer pause, the same command may be meant as a new run, which must skip no host.
-const IDLE_MAX_MS: u64 = 24 * 60 * 60 * 1000;
 
 /// An answer that takes longer came after an outage of the controllers.
 const OUTAGE_MIN: Duration = Duration::from_secs(3);
 
 /// Between SIGTERM and SIGKILL for a command that timed out; ssh restores the terminal in it.
 const KILL_GRACE: Duration = Duration::from_secs(2);
-
-/// What `ctl maintenance run --help` ends with.
-const MAINTENANCE_HELP: &str = "\
-The first failure stops the run; the same command continues it.
-
-Example:
-  ctl maintenance run --exec 'ssh root@$DROVER_ADDRESS \\
-    \"apt-get update && apt-get -y --with-new-pkgs upgrade &&
-     systemd-run --on-active=2 --timer-property=AccuracySec=1s systemctl reboot\"'";
-
-/// `ctl maintenance …`
-#[derive(Debug, Subcommand)]
-pub enum MaintenanceCommand {
-    /// Drain each host, run a command for it, wait until it is up, and migrate its VMs back
-    #[command(after_help = MAINTENANCE_HELP)]
-    Run(MaintenanceArgs),
-}
-
-/// `ctl maintenance run …`
-#[derive(Debug, Args)]
-pub struct MaintenanceArgs {
-    /// Command for each drained host, run by `sh -c` on this machine with $DROVER_HOST (name) and $DROVER_ADDRESS
-    #[arg(long, value_name = "COMMAND")]
-    pub exec: String,
-    /// Hosts, in this order [default: all, those with a Ceph monitor first]
-    #[arg(long, value_delimiter = ',', value_name = "HOST,…")]
-    pub hosts: Vec<String>,
-    /// Only hosts with this label (see `ctl host set`)
-    #[arg(long, value_name = "KEY=VALUE", conflicts_with = "hosts")]
-    pub label: Option<String>,
-    /// Number of hosts at a time, 1 to 64; a host that also runs a controller or Ceph is maintained alone
-    #[arg(long, value_parser = clap::value_parser!(u32).range(1..=64), default_value_t = 1, value_name = "N")]
-    pub parallel: u32,
-    /// If a VM cannot be migrated: fail, wait or stop, as in `ctl host drain`
-    #[arg(long, value_enum, hide_possible_values = true, value_name = "ACTION")]
-    pub on_stuck: Option<OnStuck>,
-    /// Do not wait until Ceph can do without each host; the run may then stop all writes to Ceph
-    #[arg(long)]
-    pub ignore_ceph: bool,
-    /// Time to wait for a reboot to begin; a host that stays up longer counts as not rebooted
-    #[arg(long, value_parser = parse_duration, default_value = "20s", value_name = "DURATION")]
-    pub settle: Duration,
-    /// Timeout for the command, and for the host to be up again
-    #[arg(long, value_parser = parse_duration, default_value = "60m", value_name = "DURATION")]
-    pub timeout: Duration,
-    /// Discard an unfinished run and start this one
-    #[arg(long)]
-    pub anew: bool,
-    /// Show what the drain of each host would do now, with its side effects; change nothing
-    #[arg(long)]
-    pub dry_run: bool,
-}
 
 /// `ctl maintenance run`
 pub async fn run(mut session: Session, command: &MaintenanceCommand) -> Result<()> {
@@ -111,34 +54,15 @@ pub async fn run(mut session: Session, command: &MaintenanceCommand) -> Result<(
     // The cluster is there. What is looked after may take its controllers down for a while.
     session.client.wait_out_outages(args.timeout, session.out);
     let session = &session;
-    let hosts = chosen(args, &known)?;
-    let new = Run {
-        exec: args.exec.clone(),
-        hosts: hosts.clone(),
-        monitors_first: args.hosts.is_empty(),
-        ..Run::default()
-    };
-    let noted = Noted::new(&cluster, new)?;
-    let unfinished = noted.unfinished(|name| find(&known, name).is_some());
-    let is_noted = unfinished.is_some();
-    if let Some((mut begun, changed_ms)) = unfinished.filter(|_| !args.anew) {
-        refuse_if_idle(&begun, changed_ms, &known)?;
-        refuse_if_other(&begun, &args.exec, &hosts)?;
-        begun.monitors_first |= args.hosts.is_empty();
-        *noted.run() = begun;
-    }
-    let left = remaining(&noted.run(), &known);
-    refuse_cordoned(&noted.run(), &left, &known, is_noted)?;
-    warn_of_abandoned(&left, &known);
-    let skipped = noted.run().done_ms.clone();
-    for host in skipped.keys() {
-        session.out.note(&format!("{host} is already done"));
-    }
+    let noted = Noted::new(&cluster)?;
+    let Start { run, left, continues } = start::plan(args, &known, noted.unfinished(), session.out)?;
+    let (hosts, skips) = (run.hosts.clone(), skips(&run));
+    *noted.run() = run;
     if args.dry_run {
         return show_plans(session, args, left).await;
     }
     noted.prepare()?;
-    if args.anew || !is_noted {
+    if !continues {
         noted.discard()?;
     }
     let all = async {
@@ -157,134 +81,24 @@ pub async fn run(mut session: Session, command: &MaintenanceCommand) -> Result<(
         ended = all => ended?,
     }
     noted.discard()?;
-    let mut sentence = match &hosts[..] {
+    let sentence = match &hosts[..] {
         [host] => format!("{host} is done"),
         all => format!("all {} hosts are done", all.len()),
     };
-    for (host, done_ms) in skipped {
-        sentence += &format!(
+    session.out.done(&hosts, &(sentence + &skips))
+}
+
+/// The result's lines about what a continued run does not repeat.
+fn skips(run: &Run) -> String {
+    let done = run.done_ms.iter().map(|(host, done_ms)| {
+        format!(
             "\n{host} was skipped, because it was done at {}",
-            instant(done_ms)
-        );
-    }
-    session.out.done(&hosts, &sentence)
-}
-
-/// The hosts that the options select.
-fn chosen(args: &MaintenanceArgs, known: &[v1::Host]) -> Result<Vec<String>> {
-    let is_chosen = |host: &&v1::Host| {
-        args.label
-            .as_ref()
-            .is_none_or(|label| host.labels.contains(label))
-    };
-    let known: Vec<String> = known
-        .iter()
-        .filter(is_chosen)
-        .filter_map(|host| host.spec.as_ref().map(|spec| spec.name.clone()))
-        .collect();
-    if let Some(label) = args.label.as_ref().filter(|_| known.is_empty()) {
-        let message =
-            format!("no host has the label {label}; set it with `ctl host set HOST --label {label}`");
-        return Err(CliError::new(Exit::NotFound, "host_not_found", message));
-    }
-    if let Some(unknown) = args.hosts.iter().find(|host| !known.contains(host)) {
-        let message = format!("host {unknown:?} not found; the hosts are {}", known.join(", "));
-        return Err(CliError::new(Exit::NotFound, "host_not_found", message));
-    }
-    Ok(if args.hosts.is_empty() {
-        known
-    } else {
-        each_once(&args.hosts)
-    })
-}
-
-fn find<'a>(known: &'a [v1::Host], name: &str) -> Option<&'a v1::Host> {
-    let is_named = |host: &&v1::Host| host.spec.as_ref().is_some_and(|spec| spec.name == name);
-    known.iter().find(is_named)
-}
-
-/// The hosts that the run has yet to do, in their order.
-fn remaining(run: &Run, known: &[v1::Host]) -> Vec<String> {
-    let ranks = ceph_ranks(known, run.monitors_first);
-    let mut left = run.hosts.clone();
-    left.retain(|host| !run.done.contains(host));
-    left.sort_by_key(|host| ranks.get(host).copied());
-    left
-}
-
-fn refuse_if_idle(run: &Run, changed_ms: u64, known: &[v1::Host]) -> Result<()> {
-    let skips_nothing = run.done.is_empty() && run.ran.is_empty();
-    if skips_nothing || unix_ms(SystemTime::now()).saturating_sub(changed_ms) <= IDLE_MAX_MS {
-        return Ok(());
-    }
-    let mut message = format!(
-        "an unfinished run has been idle since {}, {} of {} hosts are done; start again with --anew",
-        instant(changed_ms),
-        run.done.len(),
-        run.hosts.len()
-    );
-    let left = remaining(run, known).join(",");
-    if !left.is_empty() {
-        message += &format!(
-            ", or do only its remaining hosts with --exec {} --hosts {left} --anew",
-            quoted(&run.exec)
-        );
-    }
-    Err(CliError::new(Exit::Refused, "maintenance", message))
-}
-
-fn refuse_if_other(run: &Run, exec: &str, hosts: &[String]) -> Result<()> {
-    if run.exec == exec && run.hosts == hosts {
-        return Ok(());
-    }
-    let message = format!(
-        "another run is unfinished, {} of {} hosts are done; continue it with --exec {} --hosts {}, or discard it with --anew",
-        run.done.len(),
-        run.hosts.len(),
-        quoted(&run.exec),
-        run.hosts.join(",")
-    );
-    Err(CliError::new(Exit::Refused, "maintenance", message))
-}
-
-/// Refuses a run that would stop at a cordoned host later.
-fn refuse_cordoned(run: &Run, left: &[String], known: &[v1::Host], is_noted: bool) -> Result<()> {
-    let (mut obstacles, mut others) = (Vec::new(), Vec::new());
-    for name in left {
-        match find(known, name).and_then(|host| foreign_cordon(name, host)) {
-            Some(obstacle) if !run.ran.contains_key(name) => obstacles.push(format!("{name}: {obstacle}")),
-            _ => others.push(name.as_str()),
-        }
-    }
-    if obstacles.is_empty() {
-        return Ok(());
-    }
-    let mut message = obstacles.join(". ");
-    if !others.is_empty() {
-        let anew = if is_noted { " --anew" } else { "" };
-        message += &format!(
-            ", or do only the other hosts with --hosts {}{anew}",
-            others.join(",")
-        );
-    }
-    Err(CliError::new(Exit::Refused, "cordoned", message))
-}
-
-/// Names the hosts that another run has cordoned, and this one will not restore.
-fn warn_of_abandoned(left: &[String], known: &[v1::Host]) {
-    let begun = known.iter().filter(|host| is_begun(host));
-    for v1::HostSpec { name, .. } in begun.filter_map(|host| host.spec.as_ref()) {
-        if !left.contains(name) {
-            Output::warn(&format!(
-                "another run has drained {name}, which stays cordoned; `ctl host restore {name}` migrates its VMs back"
-            ));
-        }
-    }
-}
-
-/// Whether a run has cordoned the host.
-fn is_begun(host: &v1::Host) -> bool {
-    host.cordon.as_ref().is_some_and(|cordon| cordon.reason == REASON)
+            instant(*done_ms)
+        )
+    });
+    let ran = run.ran.keys();
+    let ran = ran.map(|host| format!("\nthe command was not repeated for {host}, because it had succeeded"));
+    done.chain(ran).collect()
 }
 
 fn how_to_continue(args: &MaintenanceArgs) -> &'static str {
@@ -324,21 +138,6 @@ fn drain_request(args: &MaintenanceArgs, name: &str) -> v1::DrainHostRequest {
         ignore_ceph: Some(args.ignore_ceph),
     };
     drain.request(name.to_owned())
-}
-
-/// The sort key of each host. A storage host that a stopped run has left drained goes first, because the other drains would
-/// wait for it. Monitors follow, because Ceph is upgraded in that order.
-fn ceph_ranks(hosts: &[v1::Host], monitors_first: bool) -> BTreeMap<String, u8> {
-    let ranked = |host: &v1::Host| {
-        let is_empty = host.drain.as_ref().map(v1::Drain::phase) == Some(v1::DrainPhase::Empty);
-        let rank = match host.ceph {
-            Some(ceph) if is_begun(host) && (is_empty || ceph.has_permit) => 0,
-            Some(ceph) if monitors_first && ceph.monitors > 0 => 1,
-            _ => 2,
-        };
-        Some((host.spec.as_ref()?.name.clone(), rank))
-    };
-    hosts.iter().filter_map(ranked).collect()
 }
 
 /// Which hosts are taken at once. One that has a controller, too, goes alone: the cluster would lose its majority with two.
@@ -398,8 +197,12 @@ async fn one(session: &Session, args: &MaintenanceArgs, name: &str, noted: &Note
         Some(boot_id) => boot_id,
         None => {
             await_controllers(session, args).await?;
-            if let Some(obstacle) = foreign_cordon(name, &session.client.host(name).await?) {
+            let host = session.client.host(name).await?;
+            if let Some(obstacle) = foreign_cordon(name, &host) {
                 return Err(CliError::new(Exit::Refused, "cordoned", obstacle));
+            }
+            if let Some(obstacle) = down_remedy(name, &host) {
+                return Err(ApiError::new(Code::HostDown, obstacle).field("name").into());
             }
             session.out.note(&format!("draining {name}"));
             let request = drain_request(args, name);
@@ -455,20 +258,6 @@ async fn await_controllers(session: &Session, args: &MaintenanceArgs) -> Result<
     let ask = async || session.client.cluster(false, RetryPolicy::default()).await;
     let wait = wait_for(session, args, "all controllers", "the host was not drained");
     wait.until(ask, status).await.map(drop)
-}
-
-/// Describes a person's cordon, with the remedy. A run does not give such a host back.
-fn foreign_cordon(name: &str, host: &v1::Host) -> Option<String> {
-    let cordon = host.cordon.as_ref().filter(|cordon| cordon.reason != REASON)?;
-    Some(format!(
-        "already cordoned by {} ({}); run `ctl host uncordon {name}`",
-        cordon.requested_by,
-        if cordon.reason.is_empty() {
-            "no reason"
-        } else {
-            &cordon.reason
-        }
-    ))
 }
 
 async fn execute(args: &MaintenanceArgs, host: &v1::HostSpec) -> Result<()> {

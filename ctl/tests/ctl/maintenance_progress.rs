@@ -82,6 +82,63 @@ fn a_run_continues_without_a_host_that_was_removed() {
 }
 
 #[test]
+fn the_same_command_continues_although_it_names_a_removed_host() {
+    let fake = three_hosts();
+    let run = || maintenance_run(&fake, "--hosts host3,host2", FAILS_ON_HOST3);
+    assert_eq!(run().stdout, "host3\n");
+    fake.state().hosts.remove(2);
+    let ended = run();
+    assert_eq!(ended.stdout, "host2\nhost2 is done\n", "{ended:?}");
+    assert!(ended.stderr.contains("host3 was removed"), "{ended:?}");
+    assert_eq!(run().code, Some(3), "no run excuses the name any more");
+}
+
+#[test]
+fn a_run_with_only_finished_hosts_left_refuses_no_other_run() {
+    let fake = three_hosts();
+    maintenance_run(&fake, "--hosts host2,host3", FAILS_ON_HOST3);
+    fake.state().hosts.remove(2);
+    let ended = maintenance_run(&fake, "--hosts host2", "echo new");
+    assert_eq!(ended.stdout, "new\nhost2 is done\n", "{ended:?}");
+}
+
+#[test]
+fn a_command_that_has_succeeded_is_neither_skipped_nor_repeated_silently() {
+    let interrupted = || {
+        let fake = three_hosts();
+        fs::create_dir_all(record(&fake).parent().unwrap()).unwrap();
+        let run = r#"{"exec":"true","hosts":["host1","host2","host3"],"done":[],"ran":{"host1":""}}"#;
+        fs::write(record(&fake), run).unwrap();
+        fake
+    };
+    let options = "--hosts host1,host2,host3";
+    let ended = maintenance_run(&interrupted(), options, "true");
+    assert!(ended.stdout.contains("not repeated for host1"), "{ended:?}");
+
+    let fake = interrupted();
+    cordon(&fake, 2, "bad fan");
+    let refused = maintenance_run(&fake, options, "true");
+    assert_eq!(advised(&refused), "--hosts host2 --anew");
+    let said = maintenance_run(&fake, advised(&refused), "true").stderr;
+    assert!(
+        said.contains("forgets that the command has succeeded for host1"),
+        "{said}"
+    );
+}
+
+#[test]
+fn a_dead_host_is_named_beforehand_and_stops_the_run_with_a_remedy() {
+    let fake = three_hosts();
+    fake.state().hosts[2].set_state(v1::HostState::Down);
+    let remedy = "`ctl host remove host3`";
+    let planned = maintenance_run(&fake, "--hosts host2,host3 --dry-run", ECHO);
+    assert!(planned.stderr.contains(remedy), "{planned:?}");
+    let ended = maintenance_run(&fake, "--hosts host2,host3", ECHO);
+    assert_eq!((ended.code, ended.stdout.as_str()), (Some(4), "host2\n"));
+    assert!(ended.stderr.lines().last().unwrap().contains(remedy), "{ended:?}");
+}
+
+#[test]
 fn a_run_whose_hosts_were_all_removed_is_replaced() {
     let fake = three_hosts();
     maintenance_run(&fake, "--hosts host3", "false");

@@ -31,6 +31,20 @@ pub(super) struct Run {
     pub monitors_first: bool,
 }
 
+impl Run {
+    /// Leaves out the hosts that are no longer in the cluster, and returns them.
+    pub fn drop_removed(&mut self, exists: impl Fn(&str) -> bool) -> Vec<String> {
+        self.done.retain(|host| exists(host));
+        self.done_ms.retain(|host, _| exists(host));
+        self.ran.retain(|host, _| exists(host));
+        self.hosts.extract_if(.., |host| !exists(host)).collect()
+    }
+
+    pub fn is_complete(&self) -> bool {
+        self.hosts.iter().all(|host| self.done.contains(host))
+    }
+}
+
 /// A run and its file.
 pub(super) struct Noted {
     path: PathBuf,
@@ -39,18 +53,17 @@ pub(super) struct Noted {
 
 impl Noted {
     /// Changes nothing on the disk.
-    pub fn new(cluster: &str, run: Run) -> Result<Self> {
+    pub fn new(cluster: &str) -> Result<Self> {
         let folder = default_dev_dir(env_path)?;
         let folder = folder.parent().unwrap_or(&folder);
         Ok(Self {
             path: folder.join(format!("maintenance-{cluster}.json")),
-            run: Mutex::new(run),
+            run: Mutex::default(),
         })
     }
 
-    /// The run in the file, and when it last advanced in Unix milliseconds. It loses the hosts that have left the cluster,
-    /// and is over if they were all of its hosts.
-    pub fn unfinished(&self, exists: impl Fn(&str) -> bool) -> Option<(Run, u64)> {
+    /// The run in the file, and when it last advanced in Unix milliseconds.
+    pub fn unfinished(&self) -> Option<(Run, u64)> {
         let mut run: Run = serde_json::from_slice(&std::fs::read(&self.path).ok()?).ok()?;
         let changed = std::fs::metadata(&self.path).and_then(|file| file.modified());
         let changed_ms = changed.map_or(0, unix_ms);
@@ -59,11 +72,7 @@ impl Noted {
         for host in &run.done {
             run.done_ms.entry(host.clone()).or_insert(changed_ms);
         }
-        run.hosts.retain(|host| exists(host));
-        run.done.retain(|host| exists(host));
-        run.done_ms.retain(|host, _| exists(host));
-        run.ran.retain(|host, _| exists(host));
-        (!run.hosts.is_empty()).then_some((run, changed_ms))
+        Some((run, changed_ms))
     }
 
     pub fn run(&self) -> MutexGuard<'_, Run> {
