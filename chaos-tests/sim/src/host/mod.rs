@@ -225,8 +225,8 @@ impl Host {
         self.boot.as_ref()?;
         let (config, credentials) = (self.config.clone(), self.credentials.clone());
         Some(self.machine.start("leave").spawn(async move {
-            let controllers =
-                Controllers::new(&config.controllers, &credentials).expect("the addresses are valid");
+            let controllers = Controllers::with_learned(&config.data_dir, &config.controllers, &credentials)
+                .expect("the addresses are valid");
             let outcome = timeout(within, leave_through(&controllers, &config.name, within)).await;
             let is_empty = outcome.is_ok_and(|outcome| outcome.is_ok());
             note!("{} has left; it is empty: {is_empty}", config.name);
