@@ -20,7 +20,10 @@ pub const FOUND_BY: [(&str, &[&str]); 39] = [
         "no-grace-after-mass-loss",
         &["no-needless-restart", "harm-has-a-cause"],
     ),
-    ("delays-by-wall-clock", &["wanted-vms-run", "operation-ends"]),
+    (
+        "delays-by-wall-clock",
+        &["wanted-vms-run", "operation-ends", "failover-in-time"],
+    ),
     ("restore-revives-vms", &["stopped-vms-stay-stopped", "one-writer"]),
     ("older-lease-terms-win", &["lease-holds", "one-runner"]),
     (

@@ -15,6 +15,7 @@ use drover_state::State;
 use super::guests::check_is_off;
 use super::health::{Quorum, commit_sync_time, sync_time};
 use super::room::{is_highly_available, spec_of};
+use super::testimony::has_unknown_boot;
 use super::witnesses::Witnessing;
 use super::{Memory, SAMPLE_INTERVAL};
 use crate::cluster::cluster;
@@ -282,7 +283,11 @@ impl Outages {
                 }
                 let is_healthy =
                     |vmm: &Observed| vmm.runs && vmm.without_lease && vmm.machine.name() == spec.name;
+                // Once a copy has taken the host's name, such guests count as ended (docs/guides/failover.md).
+                let is_replaced =
+                    |server: &Arc<Server>| server.was_copied() && has_unknown_boot(state, server);
                 if vmm::observe().iter().any(is_healthy)
+                    && !cluster().server(&spec.name).is_some_and(is_replaced)
                     && !self.has_lasted(|sample| sample.hosts.contains(&&*spec.name))
                 {
                     violation(

@@ -23,7 +23,9 @@ use super::causes::PATIENCE;
 use super::defaults::is_failover_promised;
 use super::health::{Quorum, agent_runs};
 use super::reboots::{JOINS, Reboots};
-use super::room::{fit, healthy_hosts, is_being_fenced, is_highly_available, is_in_group, rank, spec_of};
+use super::room::{
+    describe_wanted, fit, healthy_hosts, is_being_fenced, is_highly_available, is_in_group, rank, spec_of,
+};
 use super::testimony::{has_unknown_boot, proven_silence};
 use super::witnesses::KEEPS_GUESTS;
 use super::{SAMPLE_INTERVAL, lacks_deleted_volume};
@@ -383,19 +385,19 @@ impl Scene<'_> {
         self.state.settings().start_delay_ms > 0 && has_reason(vm, Code::StartOrder)
     }
 
-    /// Whether a lost VM of a higher priority must wait, and it or the VMs behind it may need the VM's room.
+    /// Whether a lost VM of a higher priority must wait, and it or the VMs behind it may need the VM's room. A VM of the same
+    /// priority counts only while the start delay holds it: it has been given its room by then.
     fn must_yield(&self, vm: &Vm) -> bool {
         let is_delayed = |other: &Vm| {
             is_being_fenced(self.state, other) || self.backs_off(other) || self.awaits_start_delay(other)
         };
         let is_ahead = |other: &&Vm| {
             let waits = matches!(other.state(), VmState::Pending | VmState::Unknown);
-            rank(other) > rank(vm) && other.desired_running && (waits || is_delayed(other))
+            let is_held_peer = rank(other) == rank(vm) && *other != vm && self.awaits_start_delay(other);
+            is_held_peer || rank(other) > rank(vm) && other.desired_running && (waits || is_delayed(other))
         };
         let rivals: Vec<_> = self.state.vms().filter(is_ahead).chain([vm]).collect();
-        rivals
-            .iter()
-            .any(|other| rank(other) > rank(vm) && is_delayed(other))
+        rivals.iter().any(|other| *other != vm && is_delayed(other))
             && !healthy_hosts(self.state, self.quorum)
                 .iter()
                 .any(|server| fit(self.state, &rivals, server, &[]))
@@ -473,7 +475,8 @@ impl Scene<'_> {
                 host, epoch, elapsed, ..
             } = duty;
             let (name, why) = (&spec_of(vm).name, vm.reason.clone().unwrap_or_default().message);
-            let now = format!("it is {:?} on {} ({why})", vm.state(), host_of(vm));
+            let all = describe_wanted(self.state);
+            let now = format!("it is {:?} on {} ({why}); {all}", vm.state(), host_of(vm));
             violation(
                 rule,
                 format!("{name}, which had epoch {epoch} on {host}, is not back after {elapsed:?}: {now}"),

@@ -13,8 +13,8 @@ use drover_state::{State, host_of};
 
 use super::causes::Outages;
 use super::room::{
-    fit, guest_memory_mib, healthy_hosts, hosts_of, is_highly_available, is_in_group, is_open,
-    local_pools_of, rank, spec_of,
+    describe_wanted, fit, guest_memory_mib, healthy_hosts, hosts_of, is_highly_available, is_in_group,
+    is_open, local_pools_of, rank, spec_of,
 };
 use crate::cluster::cluster;
 use crate::server::Server;
@@ -107,22 +107,6 @@ fn is_kept_from(state: &State, vm: &Vm, host: &str, outages: &Outages) -> bool {
     state.host(host).is_some_and(|host| !offers_all(state, host, vm)) && outages.was_defective(host)
 }
 
-/// What decides where the VM gets room.
-fn describe(vm: &Vm) -> String {
-    let spec = spec_of(vm);
-    format!(
-        "{} ({} MiB, priority {:?}, highly available: {}, pinned to {:?}, {:?}) is {:?} on {:?}",
-        spec.name,
-        spec.memory_mib,
-        spec.priority(),
-        is_highly_available(vm),
-        spec.host,
-        spec.rules,
-        vm.state(),
-        host_of(vm)
-    )
-}
-
 impl Priorities {
     pub fn follow(&mut self, state: &State, outages: &Outages) {
         let places_of = |vm| hosts_of(state, vm).map(move |host| (spec_of(vm).name.clone(), host.to_owned()));
@@ -196,18 +180,13 @@ impl Priorities {
             if let (None, Some(server)) = (room_without(&[]), room_without(&wait.overtaken_by))
                 && !ahead.iter().any(has_room)
             {
-                let others: Vec<_> = state
-                    .vms()
-                    .filter(|vm| vm.desired_running)
-                    .map(describe)
-                    .collect();
                 violation(
                     "priority-gets-room",
                     format!(
                         "{name} has lost its room on {} to {}, of lower priority; {}",
                         server.name,
                         wait.overtaken_by.join(", "),
-                        others.join("; ")
+                        describe_wanted(state)
                     ),
                 );
             }

@@ -155,3 +155,25 @@ pub fn rank(vm: &Vm) -> u8 {
         VmPriority::High => 2,
     }
 }
+
+/// What decides where the VM gets room.
+fn describe(vm: &Vm) -> String {
+    let spec = spec_of(vm);
+    format!(
+        "{} ({} MiB, priority {:?}, highly available: {}, pinned to {:?}, {:?}) is {:?} on {:?}",
+        spec.name,
+        spec.memory_mib,
+        spec.priority(),
+        is_highly_available(vm),
+        spec.host,
+        spec.rules,
+        vm.state(),
+        host_of(vm)
+    )
+}
+
+/// Describes all VMs that are to run, for a violation.
+pub fn describe_wanted(state: &State) -> String {
+    let wanted = state.vms().filter(|vm| vm.desired_running);
+    wanted.map(describe).collect::<Vec<_>>().join("; ")
+}
