@@ -1,6 +1,6 @@
 //! Fails a test if a part of a released interface is gone. Additions are always allowed.
 //!
-//! Each file in `released/` lists one interface of release f381987, one item a line. A changed name, number or type counts
+//! Each file in `released/` lists one interface of release 0.3.0, one item a line. A changed name, number or type counts
 //! as a removal. At the commit of a new release, this adds its items:
 //!
 //! ```text

@@ -4,10 +4,10 @@
 use std::pin::Pin;
 
 use crate::support::callers::{
-    WAIT_MS, agent, beat, channel, create, credentials, desired, fault, granted, host_spec, register, report,
-    user,
+    WAIT_MS, agent, beat, channel, create, credentials, credentials_by, desired, fault, granted, host_spec,
+    register, report, user,
 };
-use crate::support::{CLUSTER, Cluster, PATIENT_MS, patient, soon, usual};
+use crate::support::{CLUSTER, Cluster, Files, PATIENT_MS, patient, soon, usual};
 use drover_pki::{ClusterCa, Credentials, IdentityKind};
 use drover_proto::v1::agent_server::{Agent, AgentServer};
 use drover_proto::v1::controller_client::ControllerClient;
@@ -659,10 +659,14 @@ pub static ENDLESS_EXPORTS: Semaphore = Semaphore::const_new(8);
 
 /// Serves [`Console`] with the certificate of `host`, and returns the address.
 pub async fn serve_console(cluster: &Cluster, host: &str) -> String {
+    serve_console_by(&cluster.files, host).await
+}
+
+pub async fn serve_console_by(files: &Files, host: &str) -> String {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let addr = listener.local_addr().unwrap().to_string();
     let serving = Server::builder()
-        .tls_config(credentials(cluster, IdentityKind::Host, host).tonic_server())
+        .tls_config(credentials_by(files, IdentityKind::Host, host).tonic_server())
         .unwrap()
         .add_service(AgentServer::new(Console))
         .serve_with_incoming(TcpIncoming::from(listener));

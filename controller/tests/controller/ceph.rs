@@ -18,6 +18,17 @@ pub async fn joined_with(maintenance_key: &str) -> Cluster {
     let cluster = Cluster::start(1, &patient()).await;
     let addr = serve_console(&cluster, "host1").await;
     register(&mut agent(&cluster, 0, "host1"), "host1", &addr).await;
+    let join = join_request(maintenance_key);
+    let identity = join.identity.clone();
+    let answer = user(&cluster, 0).join_ceph(join).await.unwrap().into_inner();
+    assert_eq!(answer.identity, identity);
+    let adopted = |state: &State| state.ceph_disk("host1", "osd.0").is_ok().then_some(());
+    until("the OSD is adopted", || cluster.node(0).read(adopted)).await;
+    cluster
+}
+
+/// Creates the fake agent's Ceph, with its monitor on host1.
+pub fn join_request(maintenance_key: &str) -> v1::JoinCephRequest {
     let identity = v1::CephIdentity {
         fsid: FSID.into(),
         network: String::new(),
@@ -33,19 +44,14 @@ pub async fn joined_with(maintenance_key: &str) -> Cluster {
         address: ADDRESS.into(),
         ..Default::default()
     };
-    let join = v1::JoinCephRequest {
+    v1::JoinCephRequest {
         host: "host1".into(),
-        identity: Some(identity.clone()),
+        identity: Some(identity),
         fsid: FSID.into(),
         daemons: vec![monitor],
         pool_created: true,
         ..Default::default()
-    };
-    let answer = user(&cluster, 0).join_ceph(join).await.unwrap().into_inner();
-    assert_eq!(answer.identity, Some(identity));
-    let adopted = |state: &State| state.ceph_disk("host1", "osd.0").is_ok().then_some(());
-    until("the OSD is adopted", || cluster.node(0).read(adopted)).await;
-    cluster
+    }
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -18,7 +18,7 @@ use crate::support::ceph::{IS_DISK_DEAD, KEY_OF_FAILING_CEPH};
 const MESSAGE_TIMEOUT: Duration = Duration::from_secs(170);
 
 /// Starts a webhook receiver. Returns its URL, and the entries of its messages.
-async fn receiver() -> (String, UnboundedReceiver<Value>) {
+pub async fn receiver() -> (String, UnboundedReceiver<Value>) {
     let (sender, entries) = unbounded_channel();
     let receive = move |Json(message): Json<Value>| {
         for entry in message["problems"].as_array().unwrap() {

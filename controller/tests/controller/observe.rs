@@ -399,7 +399,7 @@ async fn report_every_figure(cluster: &Cluster) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn leader_exports_all_metrics_of_earlier_releases() {
+async fn the_leader_keeps_its_released_metrics() {
     let cluster = Cluster::start(1, &patient()).await;
     migration_in_pre_copy(&cluster, cluster.leader().await).await;
     report_every_figure(&cluster).await;
@@ -432,11 +432,14 @@ async fn leader_exports_all_metrics_of_earlier_releases() {
         ..Default::default()
     };
     user(&cluster, 0).cancel_migration(cancel).await.unwrap();
-    soon("the metric drover_migrations_finished", async {
-        while !items.iter().any(|item| item.contains("migrations_finished")) {
-            items.extend(families("/metrics").await);
-        }
-    })
-    .await;
+    // Background tasks of the leader provide these.
+    for metric in ["drover_migrations_finished", "drover_problem"] {
+        soon(metric, async {
+            while !items.iter().any(|item| item.contains(metric)) {
+                items.extend(families("/metrics").await);
+            }
+        })
+        .await;
+    }
     drover_interfaces::assert_nothing_removed("metrics", items);
 }

@@ -94,7 +94,7 @@ fn recorded_logs_cover_the_behaviour_changed_since_their_release() {
         "vm.adopted",
         "vm.failover",
     ];
-    let expected = of_all.iter().flat_map(|kind| (0..=3).map(|level| (level, *kind)));
+    let expected = of_all.iter().flat_map(|kind| (0..=4).map(|level| (level, *kind)));
     for (level, kind) in expected.chain(of_level_1.map(|kind| (1, kind))) {
         assert!(
             seen.contains(&(level, kind.to_owned())),
@@ -105,7 +105,7 @@ fn recorded_logs_cover_the_behaviour_changed_since_their_release() {
 
 /// A released feature level must gain no commands, because a released controller would stop at an unknown command.
 #[test]
-fn command_set_of_released_feature_level_is_unchanged() {
+fn each_feature_level_keeps_its_released_commands_and_gets_no_more() {
     macro_rules! all_kinds {
         ($($variant:ident $field:ident,)*) => { [$(Kind::$variant(Default::default())),*] };
     }

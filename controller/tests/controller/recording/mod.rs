@@ -131,6 +131,10 @@ async fn record_a_release() {
     scenarios::operations(&mut release).await;
     release.save(&to.join("operations"));
 
+    let mut release = Release::start(&program).await;
+    scenarios::level_4::commands(&mut release).await;
+    release.save(&to.join("level-4"));
+
     let mut lost = Release::start(&program).await;
     if let Some(backup) = scenarios::outdated_backup(&mut lost).await {
         let mut release = Release::start(&program).await;

@@ -22,6 +22,8 @@ macro_rules! ask {
     }};
 }
 
+pub mod level_4;
+
 fn disk(volume: &str) -> v1::VmDisk {
     v1::VmDisk {
         volume: volume.into(),
@@ -366,8 +368,8 @@ pub async fn restore(r: &mut Release, backup: Vec<u8>) {
     ask!(r.stop_vm(StopVmRequest { name: "two" }));
 }
 
-/// The commands of feature level 3, on hosts that support them.
-pub async fn operations(r: &mut Release) {
+/// Gives the hosts all abilities of feature level 3, and starts the VM "web" of a team.
+async fn prepare_level_3(r: &mut Release) {
     r.run(2_000).await;
     for host in &mut r.hosts {
         host.spec = v1::HostSpec {
@@ -391,6 +393,11 @@ pub async fn operations(r: &mut Release) {
         ..vm("web", &["data"])
     })
     .await;
+}
+
+/// The commands of feature level 3, on hosts that support them.
+pub async fn operations(r: &mut Release) {
+    prepare_level_3(r).await;
     limits(r).await;
     clones_and_moves(r).await;
     firewall(r).await;

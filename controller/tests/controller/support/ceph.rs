@@ -8,7 +8,7 @@ use tonic::Status;
 pub const FSID: &str = "aaaaaaaa-0000-4000-8000-000000000000";
 pub const ADDRESS: &str = "192.0.2.1";
 pub const KEY: &str = "KKKKKKKKKKKKKKKKKKKKKKKKKKKKKKKKKKKKKK==";
-/// Selects a Ceph whose OSD follows [`IS_DISK_DEAD`]. Only one test may use it.
+/// Selects a Ceph whose OSD follows [`IS_DISK_DEAD`]. Only one test of a run may use it.
 pub const KEY_OF_FAILING_CEPH: &str = "FFFFFFFFFFFFFFFFFFFFFFFFFFFFFFFFFFFFFF==";
 pub static IS_DISK_DEAD: AtomicBool = AtomicBool::new(false);
 
