@@ -46,9 +46,9 @@ pub async fn check_not_removed(member: &Member) -> Result<()> {
         .map_err(|failure| with_removal_remedy(failure, member.controller))
 }
 
-/// Only a removed host may delete its folders. One whose certificate or CA was revoked may still run VMs.
+/// Only a removed host may delete its folders. One with a revoked or a wrong certificate may still run VMs.
 fn with_removal_remedy(failure: CliError, is_controller: bool) -> CliError {
-    if failure.exit != Exit::Denied || failure.field != "host" {
+    if failure.exit != Exit::Denied || !failure.message.contains("was removed from the cluster") {
         return failure;
     }
     let remedy = match is_controller {
@@ -171,11 +171,13 @@ mod tests {
     #[test]
     fn only_a_removed_host_is_told_to_delete_its_folders() {
         let revoked = ApiError::new(Code::Denied, "revoked");
-        let removed = ApiError::new(Code::Denied, "removed").field("host");
+        let misnamed = ApiError::new(Code::Denied, "misnamed").field("host");
+        let removed = ApiError::new(Code::Denied, "host node4 was removed from the cluster").field("host");
         for is_controller in [false, true] {
             let message = |fault: &ApiError| with_removal_remedy(fault.clone().into(), is_controller).message;
             assert!(message(&removed).contains(DATA_DIR));
             assert_eq!(message(&revoked), "revoked");
+            assert_eq!(message(&misnamed), "misnamed");
         }
     }
 }
