@@ -55,7 +55,11 @@ pub async fn run(mut session: Session, command: &MaintenanceCommand) -> Result<(
     session.client.wait_out_outages(args.timeout, session.out);
     let session = &session;
     let noted = Noted::new(&cluster)?;
-    let Start { run, left, continues } = start::plan(args, &known, noted.unfinished(), session.out)?;
+    let recorded = match noted.unfinished() {
+        Err(_) if args.anew => None,
+        recorded => recorded?,
+    };
+    let Start { run, left, continues } = start::plan(args, &known, recorded, session.out)?;
     let (hosts, skips) = (run.hosts.clone(), skips(&run));
     *noted.run() = run;
     if args.dry_run {

@@ -103,6 +103,26 @@ fn a_run_with_only_finished_hosts_left_refuses_no_other_run() {
 }
 
 #[test]
+fn a_replacement_for_the_last_host_does_not_make_the_run_repeat_the_others() {
+    let fake = three_hosts();
+    maintenance_run(&fake, "--hosts host2,host3", FAILS_ON_HOST3);
+    fake.state().hosts.remove(2);
+    let refused = maintenance_run(&fake, "", FAILS_ON_HOST3);
+    assert!(advised(&refused).starts_with("--hosts host2,"), "{refused:?}");
+}
+
+#[test]
+fn a_damaged_record_is_replaced_only_on_request() {
+    let fake = three_hosts();
+    maintenance_run(&fake, "--hosts host2,host3", FAILS_ON_HOST3);
+    fs::write(record(&fake), "").unwrap();
+    let refused = maintenance_run(&fake, "--hosts host2,host3", ECHO);
+    assert_eq!((refused.code, refused.stdout.as_str()), (Some(4), ""));
+    assert!(refused.stderr.contains("maintenance-test.json"), "{refused:?}");
+    assert_eq!(maintenance_run(&fake, "--hosts host2 --anew", ECHO).code, Some(0));
+}
+
+#[test]
 fn a_command_that_has_succeeded_is_neither_skipped_nor_repeated_silently() {
     let interrupted = || {
         let fake = three_hosts();
@@ -114,6 +134,11 @@ fn a_command_that_has_succeeded_is_neither_skipped_nor_repeated_silently() {
     let options = "--hosts host1,host2,host3";
     let ended = maintenance_run(&interrupted(), options, "true");
     assert!(ended.stdout.contains("not repeated for host1"), "{ended:?}");
+
+    let fake = interrupted();
+    set_changed(&fake, UNIX_EPOCH);
+    let refused = maintenance_run(&fake, options, "true");
+    assert_eq!(advised(&refused), "--hosts host2,host3 --anew");
 
     let fake = interrupted();
     cordon(&fake, 2, "bad fan");

@@ -12,7 +12,7 @@ use std::time::{SystemTime, UNIX_EPOCH};
 use serde::{Deserialize, Serialize};
 
 use crate::context::{default_dev_dir, env_path};
-use crate::failure::{CliError, Result};
+use crate::failure::{CliError, Exit, Result};
 use crate::units::to_ms;
 
 /// Where a run is.
@@ -63,8 +63,22 @@ impl Noted {
     }
 
     /// The run in the file, and when it last advanced in Unix milliseconds.
-    pub fn unfinished(&self) -> Option<(Run, u64)> {
-        let mut run: Run = serde_json::from_slice(&std::fs::read(&self.path).ok()?).ok()?;
+    ///
+    /// # Errors
+    /// The file exists, but cannot be read. Ignoring it would repeat the finished hosts.
+    pub fn unfinished(&self) -> Result<Option<(Run, u64)>> {
+        let read = std::fs::read(&self.path).and_then(|bytes| Ok(serde_json::from_slice::<Run>(&bytes)?));
+        let mut run = match read {
+            Ok(run) => run,
+            Err(error) if error.kind() == ErrorKind::NotFound => return Ok(None),
+            Err(error) => {
+                let message = format!(
+                    "cannot read the progress of an unfinished run in {}: {error}; start again with --anew",
+                    self.path.display()
+                );
+                return Err(CliError::new(Exit::Refused, "maintenance", message));
+            }
+        };
         let changed = std::fs::metadata(&self.path).and_then(|file| file.modified());
         let changed_ms = changed.map_or(0, unix_ms);
         // The files of older releases have no times, and may name a host twice.
@@ -72,7 +86,7 @@ impl Noted {
         for host in &run.done {
             run.done_ms.entry(host.clone()).or_insert(changed_ms);
         }
-        Some((run, changed_ms))
+        Ok(Some((run, changed_ms)))
     }
 
     pub fn run(&self) -> MutexGuard<'_, Run> {
@@ -101,6 +115,7 @@ impl Noted {
         let staged = self.path.with_extension("new");
         let bytes = serde_json::to_vec(&*run).unwrap_or_default();
         std::fs::write(&staged, bytes)
+            .and_then(|()| std::fs::File::open(&staged)?.sync_all())
             .and_then(|()| std::fs::rename(&staged, &self.path))
             .map_err(|error| CliError::io(self.path.display(), &error))
     }

@@ -42,7 +42,8 @@ pub(super) fn plan(
     for host in &removed {
         out.note(&format!("{host} was removed from the cluster, and is left out"));
     }
-    let recorded = recorded.filter(|(run, _)| !run.is_complete() || is_same(run, &args.exec, &hosts));
+    let is_repeated = |run: &Run| run.exec == args.exec && hosts.iter().any(|host| run.done.contains(host));
+    let recorded = recorded.filter(|(run, _)| !run.is_complete() || is_repeated(run));
     let is_noted = recorded.is_some();
     let (mut run, continues) = match recorded {
         Some((begun, changed_ms)) if !args.anew => {
@@ -147,7 +148,9 @@ fn refuse_if_idle(run: &Run, changed_ms: u64, known: &[v1::Host]) -> Result<()> 
         run.done.len(),
         run.hosts.len()
     );
-    let left = remaining(run, known).join(",");
+    let mut left = remaining(run, known);
+    left.retain(|host| !run.ran.contains_key(host));
+    let left = left.join(",");
     if !left.is_empty() {
         message += &format!(
             ", or do only its remaining hosts with --exec {} --hosts {left} --anew",
@@ -157,12 +160,8 @@ fn refuse_if_idle(run: &Run, changed_ms: u64, known: &[v1::Host]) -> Result<()> 
     Err(CliError::new(Exit::Refused, "maintenance", message))
 }
 
-fn is_same(run: &Run, exec: &str, hosts: &[String]) -> bool {
-    run.exec == exec && run.hosts == hosts
-}
-
 fn refuse_if_other(run: &Run, exec: &str, hosts: &[String]) -> Result<()> {
-    if is_same(run, exec, hosts) {
+    if run.exec == exec && run.hosts == hosts {
         return Ok(());
     }
     let message = format!(
