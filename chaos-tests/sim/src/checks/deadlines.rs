@@ -385,8 +385,8 @@ impl Scene<'_> {
         self.state.settings().start_delay_ms > 0 && has_reason(vm, Code::StartOrder)
     }
 
-    /// Whether a lost VM of a higher priority must wait, and it or the VMs behind it may need the VM's room. A VM of the same
-    /// priority counts only while the start delay holds it: it has been given its room by then.
+    /// Whether a lost VM of a higher priority must wait, and it or the VMs behind it may need the VM's room. VMs of the same
+    /// priority count only while the start delay holds them, and if they are enough to fill every host that fits the VM.
     fn must_yield(&self, vm: &Vm) -> bool {
         let is_delayed = |other: &Vm| {
             is_being_fenced(self.state, other) || self.backs_off(other) || self.awaits_start_delay(other)
@@ -397,10 +397,17 @@ impl Scene<'_> {
             is_held_peer || rank(other) > rank(vm) && other.desired_running && (waits || is_delayed(other))
         };
         let rivals: Vec<_> = self.state.vms().filter(is_ahead).chain([vm]).collect();
-        rivals.iter().any(|other| *other != vm && is_delayed(other))
-            && !healthy_hosts(self.state, self.quorum)
+        let servers = healthy_hosts(self.state, self.quorum);
+        let hosts_for = |vms: &[&Vm]| {
+            servers
                 .iter()
-                .any(|server| fit(self.state, &rivals, server, &[]))
+                .filter(|server| fit(self.state, vms, server, &[]))
+                .count()
+        };
+        let yields_to = |other: &&Vm| {
+            *other != vm && is_delayed(other) && (rank(other) > rank(vm) || hosts_for(&[vm]) < rivals.len())
+        };
+        rivals.iter().any(yields_to) && hosts_for(&rivals) == 0
     }
 
     /// Whether VMs of a higher priority need the VM's room, and wait for a person because too few of the witnesses
