@@ -51,6 +51,18 @@ fn pinned(name: &str, host: &str) -> v1::VmSpec {
     }
 }
 
+fn nat_network() -> v1::Network {
+    v1::Network {
+        name: "nat".into(),
+        kind: NetworkKind::Vxlan.into(),
+        vni: 8,
+        subnet: "10.8.0.0/24".into(),
+        gateway: "10.8.0.1".into(),
+        nat: true,
+        ..Default::default()
+    }
+}
+
 impl Release {
     async fn create(&mut self, spec: v1::VmSpec) {
         let r = self;
@@ -492,15 +504,7 @@ async fn clones_and_moves(r: &mut Release) {
 }
 
 async fn firewall(r: &mut Release) {
-    let network = v1::Network {
-        name: "nat".into(),
-        kind: NetworkKind::Vxlan.into(),
-        vni: 8,
-        subnet: "10.8.0.0/24".into(),
-        gateway: "10.8.0.1".into(),
-        nat: true,
-        ..Default::default()
-    };
+    let network = nat_network();
     let nic = v1::VmNic {
         network: "nat".into(),
         ..Default::default()

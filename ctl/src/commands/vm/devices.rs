@@ -10,6 +10,7 @@ use drover_proto::{rpc, v1};
 use drover_views::VmView;
 use drover_views::requests::{NewDisk, NewNic};
 
+use super::upgrade::host_of;
 use crate::commands::Session;
 use crate::commands::operation::follow::{until_succeeded, with_wait_hint};
 use crate::failure::{CliError, Exit, Result};
@@ -287,7 +288,7 @@ fn explain(name: &str, vm: &v1::Vm, status: WaitStatus) -> WaitStatus {
         }
         WaitStatus::Pending(_) if vm.state() == v1::VmState::Unknown => WaitStatus::Pending(format!(
             "its host is down; wait for it, or run `ctl host confirm-off {}` after it is off",
-            vm.placement.as_ref().map_or("HOST", |placement| &placement.host)
+            host_of(vm).unwrap_or("HOST")
         )),
         other => other,
     }

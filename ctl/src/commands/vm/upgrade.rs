@@ -125,7 +125,7 @@ async fn chosen(session: &Session, args: &UpgradeArgs) -> Result<Vec<v1::Vm>> {
     Ok(vms)
 }
 
-fn host_of(vm: &v1::Vm) -> Option<&str> {
+pub(super) fn host_of(vm: &v1::Vm) -> Option<&str> {
     vm.placement.as_ref().map(|placement| placement.host.as_str())
 }
 

@@ -4,7 +4,7 @@ use std::sync::atomic::Ordering;
 
 use drover_proto::v1;
 
-use super::{Release, prepare_level_3};
+use super::{Release, nat_network, prepare_level_3};
 use crate::api::serve_console_by;
 use crate::ceph::join_request;
 use crate::ceph_notifications::receiver;
@@ -54,15 +54,7 @@ async fn publications(r: &mut Release) {
 
 /// A gateway leaves its preferred host for a drain, and returns.
 async fn gateways(r: &mut Release) {
-    let network = v1::Network {
-        name: "nat".into(),
-        kind: v1::NetworkKind::Vxlan.into(),
-        vni: 8,
-        subnet: "10.8.0.0/24".into(),
-        gateway: "10.8.0.1".into(),
-        nat: true,
-        ..Default::default()
-    };
+    let network = nat_network();
     ask!(r.create_network(CreateNetworkRequest { network }));
     ask!(r.set_network(SetNetworkRequest {
         name: "nat",
