@@ -627,9 +627,10 @@ impl TargetProtocol {
         self.round += 1;
         self.streams_ended = 0;
         (self.round_pages, self.round_zero_pages) = (0, 0);
+        // The point precedes the acknowledgement, after which the source could pause and send its state unanswered.
         Ok(vec![
-            ack,
             Action::PausePoint("target.round_end"),
+            ack,
             self.report(now, MigrationPhase::PreCopy),
         ])
     }

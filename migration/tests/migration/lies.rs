@@ -226,6 +226,22 @@ fn a_target_accepts_only_negotiated_and_valid_page_lists() {
 }
 
 #[test]
+fn a_target_that_is_held_at_the_end_of_a_round_has_not_acknowledged_it() {
+    let mut target = Target::greeted();
+    target.zeros(1, 0, PAGES).unwrap();
+    let end = Frame::Message(round_end(1, 0, PAGES, false));
+    let actions = target.0.handle(NOW, target::Event::Received(end, 100));
+    assert!(matches!(
+        actions[..],
+        [
+            target::Action::PausePoint("target.round_end"),
+            target::Action::Send(Message::RoundAck(RoundAck { round: 1 })),
+            ..
+        ]
+    ));
+}
+
+#[test]
 fn a_target_refuses_counts_that_differ_from_the_received_pages() {
     for (pages, zero_pages) in [(1, PAGES), (0, PAGES - 1), (0, u64::MAX), (u64::MAX, u64::MAX)] {
         let mut target = Target::greeted();
