@@ -10,19 +10,21 @@ from vms import Vm, new_vm
 
 # Makes each command's output differ from the earlier ones on the screen.
 COMMAND_NUMBERS = itertools.count()
+LABEL_READS_MAX = 10
+# The command `label` waits by GRUB's clock, which may be slow.
+LABEL_PATIENCE_S = 900
 
 
 def wait_for_cd(screen: Screen, label: str) -> None:
-    """Waits until GRUB reads this label. It caches disks, and firmware fails the first read of a new CD."""
-
-    def has_label() -> bool:
+    """Waits until GRUB reads this label. Firmware fails the first read of a new CD."""
+    for _ in range(LABEL_READS_MAX):
         tag = f"cd{next(COMMAND_NUMBERS)}"
         screen.type(f"label {tag}")
         screen.press("enter")
-        screen.wait_for(f"{tag}=")
-        return f"{tag}={label}" in screen.text()
-
-    until(f"GRUB to read the label {label}", has_label, patience_s=300)
+        screen.wait_for(f"{tag}=", LABEL_PATIENCE_S)
+        if f"{tag}={label}" in screen.text():
+            return
+    raise AssertionError(f"GRUB has not read the label {label} in {LABEL_READS_MAX} attempts")
 
 
 def check_typing(vm: Vm, screen: Screen) -> None:
@@ -45,7 +47,10 @@ def check_grub_on_cd(cluster: Cluster, firmware: str, platform: str) -> None:
         with vm.screen() as screen:
             vm.wait_for_console(entry)
             screen.wait_for(entry)
-            assert read_file(vm.screenshot()) == screen.text()
+            # A picture may be taken while GRUB is still drawing.
+            until(
+                "a screenshot like the viewer's picture", lambda: read_file(vm.screenshot()) == screen.text()
+            )
             check_typing(vm, screen)
 
             vm.migrate()
@@ -55,4 +60,4 @@ def check_grub_on_cd(cluster: Cluster, firmware: str, platform: str) -> None:
             wait_for_cd(screen, "none")
             vm.ctl("vm", "insert", vm.name, "data.iso")
             wait_for_cd(screen, "OTHER_CD")
-            assert "=OTHER_CD" in read_file(vm.screenshot())
+            until("the label in a screenshot", lambda: "=OTHER_CD" in read_file(vm.screenshot()))

@@ -63,7 +63,7 @@ grub_image() {
   test "$platform" = i386-pc || drivers=efi_gop
   tar -cf memdisk.tar -C "$grub/usr/share/grub" ascii.pf2
   "$grub/usr/bin/grub-mkimage" -d "$grub/usr/lib/grub/$platform" -O "$1" -o "$2" -m memdisk.tar -p "$3" $drivers \
-    echo ext2 fat gfxterm iso9660 linux memdisk normal part_gpt part_msdos probe search serial tar test xfs
+    echo ext2 fat gfxterm iso9660 linux memdisk normal part_gpt part_msdos probe search serial sleep tar test xfs
 }
 
 # Writes a FAT file system of $2 MiB to $1, with the content of the folder $3.
