@@ -60,13 +60,9 @@ impl Test {
             if !entry.has_own_tmpdir {
                 return judge(slot, &command, entry.timeout);
             }
-            let parent = std::env::temp_dir();
-            match Scratch::create_in(&parent) {
+            match Scratch::create() {
                 Ok(scratch) => judge(slot, command.env("TMPDIR", scratch.path()), entry.timeout),
-                Err(error) => TestResult::Failed(format!(
-                    "cannot create a folder in {}: {error}; set TMPDIR to another folder",
-                    parent.display()
-                )),
+                Err(why) => TestResult::Failed(why),
             }
         })
     }
@@ -74,8 +70,13 @@ impl Test {
 
 /// Runs the command of one Rust test on this machine.
 pub fn judge(slot: &Slot, command: &Command, timeout: Duration) -> TestResult {
-    match slot.run(command, timeout).and_then(Exited::success) {
-        Ok(output) => TestResult::of_output(&output, |capability| capability.missing().is_some()),
+    match slot.run(command, timeout) {
+        Ok(Exited { status, output }) if status.success() => {
+            TestResult::of_output(&output, |capability| capability.missing().is_some())
+        }
+        Ok(Exited { status, output }) => {
+            TestResult::of_panic(&output).unwrap_or_else(|| TestResult::Failed(status.to_string()))
+        }
         Err(why) => TestResult::Failed(why),
     }
 }

@@ -7,6 +7,8 @@ use std::path::{Path, PathBuf};
 
 use drover_capabilities::Janitor;
 
+use crate::Outcome;
+
 const CGROUP_MOUNT: &str = "/sys/fs/cgroup";
 
 /// The temporary folder of one test. It is removed with its content when it is dropped, or when the runner is killed.
@@ -16,8 +18,17 @@ pub struct Scratch {
 }
 
 impl Scratch {
+    /// Creates one in this machine's temporary folder.
+    pub fn create() -> Outcome<Self> {
+        let parent = std::env::temp_dir();
+        Self::create_in(&parent).map_err(|error| {
+            let parent = parent.display();
+            format!("cannot create a folder in {parent}: {error}; set TMPDIR to another folder")
+        })
+    }
+
     /// The name is short, because the path of a socket has at most 107 bytes.
-    pub fn create_in(parent: &Path) -> io::Result<Self> {
+    fn create_in(parent: &Path) -> io::Result<Self> {
         for number in 0..=u16::MAX {
             let folder = parent.join(format!("xt{number}"));
             match fs::create_dir(&folder) {

@@ -9,6 +9,9 @@ use drover_capabilities::Capability;
 
 use crate::Outcome;
 
+/// Characters of a failure's reason in the report, which must stay readable in the tail of a CI log.
+const REASON_CHARS_MAX: usize = 600;
+
 /// The result of one test.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum TestResult {
@@ -35,6 +38,13 @@ impl TestResult {
             Some(_) => Self::Failed(format!("skipped although this machine has {name}: {reason}")),
             None => Self::Failed(format!("skipped without naming a capability: {reason}")),
         }
+    }
+
+    /// The failure of a Rust test with the place and the message of the first panic in its output, if there is one.
+    pub fn of_panic(output: &str) -> Option<Self> {
+        let (_, panic) = output.split_once(" panicked at ")?;
+        let place_and_message: Vec<&str> = panic.lines().take(2).collect();
+        Some(Self::Failed(place_and_message.join(" ")))
     }
 
     /// The result of one Rust test whose process succeeded with this output.
@@ -82,7 +92,8 @@ impl TestSummary {
                 TestResult::Passed => passed += 1,
                 TestResult::Failed(why) => {
                     failed += 1;
-                    text += &format!("failed: {id}: {}\n", why.lines().next().unwrap_or_default());
+                    let reason = why.lines().next().unwrap_or_default();
+                    text += &format!("failed: {id}: {reason:.REASON_CHARS_MAX$}\n");
                 }
                 TestResult::Skipped(capability) => *skips.entry(*capability).or_default() += 1,
             }
@@ -136,6 +147,15 @@ mod tests {
         for output in ["", ignored, &format!("{PASSED}\n{ignored}")] {
             assert!(matches!(without_kvm(output), TestResult::Failed(_)), "{output}");
         }
+    }
+
+    #[test]
+    fn a_failed_rust_test_is_reported_with_its_first_panic() {
+        let output = "noise\nthread 'one' (7) panicked at src/a.rs:5:9:\nthe VM runs twice\nstack backtrace:\n\
+                      thread 'two' (8) panicked at src/b.rs:1:1:\nthe lock is poisoned\n";
+        let reason = "src/a.rs:5:9: the VM runs twice".to_owned();
+        assert_eq!(TestResult::of_panic(output), Some(TestResult::Failed(reason)));
+        assert_eq!(TestResult::of_panic("Segmentation fault"), None);
     }
 
     #[test]
