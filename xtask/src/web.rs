@@ -54,8 +54,16 @@ pub fn install_all() -> Outcome<()> {
 /// npm in the folder `controller/web/`.
 pub fn npm() -> Command {
     let mut npm = Command::new("npm");
-    npm.current_dir(folder());
+    keep_playwright_cache(npm.current_dir(folder()));
     npm
+}
+
+/// Makes Playwright keep its compiled tests among the packages. By default it leaves them in the temporary folder.
+pub fn keep_playwright_cache(command: &mut Command) -> &mut Command {
+    command.env(
+        "PWTEST_CACHE_DIR",
+        folder().join("node_modules/.cache/playwright"),
+    )
 }
 
 fn folder() -> PathBuf {

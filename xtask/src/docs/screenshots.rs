@@ -76,7 +76,7 @@ fn run_browser(status: &Value, iso: &str) -> Outcome<()> {
         "setpriv",
         &["--pdeathsig", "TERM", "node_modules/.bin/playwright"],
     );
-    playwright
+    web::keep_playwright_cache(&mut playwright)
         .args(["test", "--project=screenshot"])
         .current_dir(Path::new(ROOT).join("controller/web"));
     for (name, pointer) in [

@@ -12,6 +12,7 @@ use drover_capabilities::Capability;
 
 use super::Context;
 use super::job::{Job, Load, Results};
+use super::leftovers::Scratch;
 use super::process::{Exited, Slot};
 use super::suites::minutes;
 use super::summary::TestResult;
@@ -263,7 +264,10 @@ fn pytest(run: &Pytest, context: &Context, slot: &Slot) -> Outcome<Results> {
     // Those of an earlier run must not count.
     fs::write(&file, "{}").map_err(|error| format!("{}: {error}", file.display()))?;
     let mut pytest = environment.module(&["pytest", run.folder, "-k", run.selection]);
-    pytest.env("DROVER_RESULTS", &file);
+    // pytest keeps its default temporary folder after a run.
+    let scratch = Scratch::create()?;
+    pytest.arg("--basetemp").arg(scratch.path().join("pytest"));
+    web::keep_playwright_cache(&mut pytest).env("DROVER_RESULTS", &file);
     let ended = slot.run(&pytest, run.timeout).and_then(Exited::success);
     let reported: BTreeMap<String, (String, String)> =
         serde_json::from_str(&read(&file)?).map_err(|error| format!("{}: {error}", file.display()))?;
