@@ -246,8 +246,9 @@ impl VmView {
             rules => format!(", {}", rules.join(", ")),
         };
         let autostart = if self.spec.autostart { ", autostart" } else { "" };
+        let unit = if *vcpus == 1 { "vCPU" } else { "vCPUs" };
         format!(
-            "{}: {vcpus} vCPUs{}, {memory_mib} MiB, restart {restart}{autostart}, priority {priority}{host}{rules}",
+            "{}: {vcpus} {unit}{}, {memory_mib} MiB, restart {restart}{autostart}, priority {priority}{host}{rules}",
             self.name,
             self.spec.vcpu_maximum()
         )

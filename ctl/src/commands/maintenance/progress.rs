@@ -73,7 +73,7 @@ impl Noted {
             Err(error) if error.kind() == ErrorKind::NotFound => return Ok(None),
             Err(error) => {
                 let message = format!(
-                    "cannot read the progress of an unfinished run in {}: {error}; start again with --anew",
+                    "the progress of an unfinished run in {} cannot be read: {error}; start again with --anew",
                     self.path.display()
                 );
                 return Err(CliError::new(Exit::Refused, "maintenance", message));

@@ -258,6 +258,6 @@ pub(super) fn foreign_cordon(name: &str, host: &v1::Host) -> Option<String> {
 /// Describes a host that is down, with the remedy.
 pub(super) fn down_remedy(name: &str, host: &v1::Host) -> Option<String> {
     (host.state() == v1::HostState::Down).then(|| {
-        format!("it is down; repair it, or remove it from the cluster with `ctl host remove {name}`")
+        format!("the host is down; repair it, or remove it from the cluster with `ctl host remove {name}`")
     })
 }

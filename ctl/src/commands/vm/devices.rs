@@ -287,7 +287,7 @@ fn explain(name: &str, vm: &v1::Vm, status: WaitStatus) -> WaitStatus {
             WaitStatus::Failed(failure)
         }
         WaitStatus::Pending(_) if vm.state() == v1::VmState::Unknown => WaitStatus::Pending(format!(
-            "its host is down; wait for it, or run `ctl host confirm-off {}` after it is off",
+            "the VM's host is down; wait for it, or run `ctl host confirm-off {}` after it is off",
             host_of(vm).unwrap_or("HOST")
         )),
         other => other,
@@ -311,7 +311,7 @@ mod tests {
             }
         };
         assert_eq!(waits_for(v1::VmState::Running), "the guest");
-        assert!(waits_for(v1::VmState::Unknown).starts_with("its host is down"));
+        assert!(waits_for(v1::VmState::Unknown).starts_with("the VM's host is down"));
     }
 
     #[test]
