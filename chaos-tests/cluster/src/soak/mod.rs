@@ -339,6 +339,7 @@ impl Soak {
     fn assert_runs_on(&mut self, host: usize, epoch: u64, plan: &FaultPlan) {
         assert_eq!(self.runs_once(), (host, epoch), "{plan}");
         self.assert_nothing_left(1);
+        self.await_abort_delivered();
         self.console
             .ping(&self.cluster.client, &format!("after-{}", plan.number));
         guest::await_answer(&self.cluster);
@@ -354,6 +355,17 @@ impl Soak {
         );
         self.epoch = epoch;
         (host, epoch)
+    }
+
+    /// An abort also passes `agent.before_outcome`. A late one would trigger the next fault before its commit.
+    fn await_abort_delivered(&self) {
+        await_some("the source to learn of the abort", || {
+            let vmms = self.cluster.vmms(&self.vm);
+            match vmms.as_slice() {
+                [only] if only.info.migration.as_ref().is_none_or(|last| !last.outgoing) => Ok(()),
+                _ => Err(format!("{vmms:?}")),
+            }
+        });
     }
 
     fn assert_nothing_left(&self, vmms: usize) {
