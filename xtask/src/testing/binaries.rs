@@ -70,13 +70,8 @@ impl Test {
 
 /// Runs the command of one Rust test on this machine.
 pub fn judge(slot: &Slot, command: &Command, timeout: Duration) -> TestResult {
-    match slot.run(command, timeout) {
-        Ok(Exited { status, output }) if status.success() => {
-            TestResult::of_output(&output, |capability| capability.missing().is_some())
-        }
-        Ok(Exited { status, output }) => {
-            TestResult::of_panic(&output).unwrap_or_else(|| TestResult::Failed(status.to_string()))
-        }
+    match slot.run(command, timeout).and_then(Exited::test_success) {
+        Ok(output) => TestResult::of_output(&output, |capability| capability.missing().is_some()),
         Err(why) => TestResult::Failed(why),
     }
 }

@@ -71,7 +71,7 @@ pub fn job<'a>(target: &'a Path, test: &'a Test) -> Job<'a> {
         Load::Processor,
         move |slot| match command(target, test)
             .and_then(|command| slot.run(&command, TIMEOUT))
-            .and_then(Exited::success)
+            .and_then(Exited::test_success)
         {
             Ok(output) => TestResult::of_output(&output, |capability| {
                 output.contains(&format!("\n{MISSING}{}:", capability.name()))

@@ -47,6 +47,21 @@ impl Exited {
             Err(self.status.to_string())
         }
     }
+
+    /// The output of a Rust test that succeeded. The error is its first panic, if it has one.
+    pub fn test_success(self) -> Outcome<String> {
+        match first_panic(&self.output) {
+            Some((place, message)) if !self.status.success() => Err(format!("{place} {message}")),
+            _ => self.success(),
+        }
+    }
+}
+
+/// The place of the first panic in a program's output, and the first line of its message.
+pub fn first_panic(output: &str) -> Option<(&str, &str)> {
+    // The message follows the line `thread '…' panicked at FILE:LINE:`.
+    let mut lines = output.split_once(" panicked at ")?.1.lines();
+    Some((lines.next()?, lines.next().unwrap_or_default()))
 }
 
 impl Slot {
@@ -169,6 +184,7 @@ fn watch(root: u32, timeout: Duration, end: &Receiver<()>) -> (bool, Duration) {
 #[cfg(test)]
 mod tests {
     use std::io::{BufRead, BufReader};
+    use std::os::unix::process::ExitStatusExt;
 
     use super::*;
     use crate::tool::command;
@@ -183,6 +199,25 @@ mod tests {
         assert_eq!((exited.status.code(), &*exited.output), (Some(3), "word\n/\n"));
         let hung = slot.run(&command("sleep", &["1000"]), Duration::from_secs(1));
         assert_eq!(hung.err().as_deref(), Some("killed at its timeout of 1 s"));
+    }
+
+    #[test]
+    fn a_failed_rust_test_is_reported_with_its_first_panic() {
+        let result = |wait_status, output: &str| {
+            let (status, output) = (ExitStatus::from_raw(wait_status), output.to_owned());
+            Exited { status, output }.test_success()
+        };
+        let output = "noise\nthread 'one' (7) panicked at src/a.rs:5:9:\nthe VM runs twice\nstack backtrace:\n\
+                      thread 'two' (8) panicked at src/b.rs:1:1:\nthe lock is poisoned\n";
+        assert_eq!(
+            result(101 << 8, output).unwrap_err(),
+            "src/a.rs:5:9: the VM runs twice"
+        );
+        assert_eq!(
+            result(11, "Segmentation fault").unwrap_err(),
+            "signal: 11 (SIGSEGV)"
+        );
+        assert_eq!(result(0, output).unwrap(), output);
     }
 
     #[test]

@@ -3,7 +3,7 @@
 use super::Context;
 use super::binaries::judge;
 use super::job::{Job, Load};
-use super::process::Slot;
+use super::process::{Slot, first_panic};
 use super::suites::minutes;
 use super::summary::TestResult;
 use crate::Outcome;
@@ -104,9 +104,7 @@ fn run(context: &Context, seeded: &Seeded, slot: &Slot) -> Outcome<TestResult> {
 }
 
 fn check_caught(seeded: &Seeded, has_passed: bool, output: &str) -> Outcome<()> {
-    // The message follows the line `thread '…' panicked at FILE:LINE:`.
-    let mut from_panic = output.lines().skip_while(|line| !line.contains(" panicked at "));
-    let message = from_panic.nth(1).unwrap_or_default();
+    let (_, message) = first_panic(output).unwrap_or_default();
     if has_passed {
         Err(format!("{} passes with the bug", seeded.test))
     } else if seeded.rule.iter().any(|rule| message.contains(rule)) {

@@ -40,13 +40,6 @@ impl TestResult {
         }
     }
 
-    /// The failure of a Rust test with the place and the message of the first panic in its output, if there is one.
-    pub fn of_panic(output: &str) -> Option<Self> {
-        let (_, panic) = output.split_once(" panicked at ")?;
-        let place_and_message: Vec<&str> = panic.lines().take(2).collect();
-        Some(Self::Failed(place_and_message.join(" ")))
-    }
-
     /// The result of one Rust test whose process succeeded with this output.
     pub fn of_output(output: &str, is_missing: impl Fn(Capability) -> bool) -> Self {
         // A filter that matches nothing succeeds too, and so does an ignored test.
@@ -147,15 +140,6 @@ mod tests {
         for output in ["", ignored, &format!("{PASSED}\n{ignored}")] {
             assert!(matches!(without_kvm(output), TestResult::Failed(_)), "{output}");
         }
-    }
-
-    #[test]
-    fn a_failed_rust_test_is_reported_with_its_first_panic() {
-        let output = "noise\nthread 'one' (7) panicked at src/a.rs:5:9:\nthe VM runs twice\nstack backtrace:\n\
-                      thread 'two' (8) panicked at src/b.rs:1:1:\nthe lock is poisoned\n";
-        let reason = "src/a.rs:5:9: the VM runs twice".to_owned();
-        assert_eq!(TestResult::of_panic(output), Some(TestResult::Failed(reason)));
-        assert_eq!(TestResult::of_panic("Segmentation fault"), None);
     }
 
     #[test]
