@@ -5,10 +5,16 @@ use std::path::PathBuf;
 use std::process::Command;
 
 /// The commit and the feature level of each release.
-pub const RELEASES: [(&str, u32); 4] = [("3565a7c", 0), ("b52a7ac", 1), ("2d92bb1", 2), ("f381987", 3)];
+pub const RELEASES: [(&str, u32); 5] = [
+    ("3565a7c", 0),
+    ("b52a7ac", 1),
+    ("2d92bb1", 2),
+    ("f381987", 3),
+    ("bd33f0e8", 4),
+];
 
 /// The release whose packages a test upgrades.
-pub const PACKAGED: (&str, u32) = RELEASES[3];
+pub const PACKAGED: (&str, u32) = RELEASES[4];
 
 /// The path of an archive with the programs of [`PACKAGED`], or why they cannot be packed. Their units come from Git's history.
 pub fn packaged_programs() -> Result<OsString, String> {

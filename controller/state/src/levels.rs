@@ -14,7 +14,7 @@ use drover_proto::v1::Receipt;
 use drover_proto::v1::command::Kind;
 
 /// The level that this version supports.
-pub const FEATURE_LEVEL: u32 = 4;
+pub const FEATURE_LEVEL: u32 = 5;
 
 /// Failover of highly available VMs, and unlimited restarts with backoff.
 pub const FAILOVER: u32 = 1;
