@@ -111,6 +111,11 @@ async fn start(program: &Path, config: &Path, epoch: u64) -> Caged {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_guest_with_absent_vcpus_moves_to_and_from_bd33f0e8() {
+    move_and_upgrade(Some(8)).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_guest_with_absent_vcpus_moves_to_and_from_f381987() {
     move_and_upgrade(Some(8)).await;
 }
