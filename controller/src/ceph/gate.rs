@@ -18,6 +18,7 @@ use drover_proto::v1::{
 };
 use drover_state::{State, is_own_drain};
 
+use super::drain_start::DrainStart;
 use super::flags::RETURN_TIMEOUT;
 use super::observer::{FAST_INTERVAL, MAINTENANCE_INTERVAL, key_of};
 use super::reading::{Reading, stop_question};
@@ -33,8 +34,8 @@ const CONFIRMING: &str = "confirming that Ceph is stable";
 /// The latest run of equal answers of one Ceph about one host.
 #[derive(Debug)]
 struct Streak {
-    /// `started_ms` of the host's drain. Each drain has its own quiet period.
-    drain_ms: u64,
+    /// Each drain of the host has its own quiet period.
+    drain: DrainStart,
     verdict: Verdict,
     /// Arrival of the run's first answer.
     since: Instant,
@@ -108,18 +109,23 @@ impl Gate {
             if rival(state, watches, host).is_some() {
                 continue;
             }
+            let drain = DrainStart::new(state, drain);
             for record in gating(state, host) {
                 let key = (record.fsid.clone(), host.to_owned());
                 let new = Streak {
-                    drain_ms: drain.started_ms,
+                    drain,
                     verdict: Verdict::Unknown,
                     since: now,
                     answered: now,
                 };
-                let kept = before
-                    .remove(&key)
-                    .filter(|streak| streak.drain_ms == drain.started_ms);
-                self.streaks.insert(key, kept.unwrap_or(new));
+                let kept = before.remove(&key).filter(|streak| streak.drain.is_same(drain));
+                self.streaks.insert(
+                    key,
+                    Streak {
+                        drain,
+                        ..kept.unwrap_or(new)
+                    },
+                );
             }
         }
         let is_returning = state.ceph().permit.as_ref().is_some_and(|permit| {

@@ -11,11 +11,13 @@
 //! | `changes` | changes of Ceph, and their retries |
 //! | `locations`, `inventory` | the host of each address; keeps the records equal to Ceph's maps |
 //! | `verdict`, `gate` | whether one observation lets a host stop; the permit and the drains |
+//! | `drain_start` | tells a drain from its host's next one |
 //! | `flags` | `noout` |
 //! | `removal_checks`, `removal` | whether a removal may begin; its steps |
 //! | `problems`, `status` | the report for users |
 
 mod changes;
+mod drain_start;
 mod flags;
 mod gate;
 mod inventory;

@@ -13,6 +13,7 @@ use drover_proto::{ApiError, Code};
 use drover_state::State;
 
 use super::changes::Change;
+use super::drain_start::DrainStart;
 use super::gate::Gate;
 use super::inventory::addresses_to_locate;
 use super::locations::Locations;
@@ -34,8 +35,8 @@ pub(crate) struct Planner {
     watches: Watches,
     locations: Locations,
     gate: Gate,
-    /// When this leader first saw each moving drain, by host and `started_ms`.
-    drains_seen: BTreeMap<(String, u64), Instant>,
+    /// When this leader first saw each moving drain, by host.
+    drains_seen: BTreeMap<String, (DrainStart, Instant)>,
     shutdown_seen: Option<Instant>,
 }
 
@@ -203,13 +204,15 @@ impl Planner {
             if let (Some(spec), Some(drain)) = (&host.spec, &host.drain)
                 && drain.phase() == DrainPhase::Moving
             {
-                let key = (spec.name.clone(), drain.started_ms);
-                let seen = before.get(&key).copied();
+                let start = DrainStart::new(state, drain);
+                let known = before.get(&spec.name).filter(|(known, _)| known.is_same(start));
+                let seen = known.map(|(_, seen)| *seen);
                 if seen.is_none() {
                     self.locations.forget(&spec.name);
                     is_any_new = true;
                 }
-                self.drains_seen.insert(key, seen.unwrap_or(now));
+                self.drains_seen
+                    .insert(spec.name.clone(), (start, seen.unwrap_or(now)));
             }
         }
         is_any_new
@@ -238,14 +241,11 @@ impl Planner {
         let mut foreign = records(state);
         foreign.retain(|record| !record.managed && offering_hosts(state, record) > 0);
         let drain = state.host(host).and_then(|host| host.drain.as_ref());
-        let Some(drain) = drain.filter(|drain| !drain.ignore_ceph && !foreign.is_empty()) else {
+        if drain.is_none_or(|drain| drain.ignore_ceph) || foreign.is_empty() {
             return false;
-        };
+        }
         self.refresh(state, now);
-        let seen = self
-            .drains_seen
-            .get(&(host.to_owned(), drain.started_ms))
-            .copied();
+        let seen = self.drains_seen.get(host).map(|(_, seen)| *seen);
         seen.is_some_and(|seen| {
             now < seen + SURVEY_TIMEOUT && !foreign.iter().all(|record| self.poll_survey(state, record, seen))
         })

@@ -113,6 +113,29 @@ fn the_quiet_period_restarts_after_a_flap_a_failed_call_or_an_election() {
 }
 
 #[test]
+fn the_quiet_period_continues_after_corrections_of_the_clusters_time() {
+    let mut world = World::managed();
+    world.run(60);
+    world.start_drain("host1");
+    for offset_ms in [-2_000_i64, 7_000] {
+        world.run(6);
+        world.apply_as("leader", Kind::SetClock(message!(SetClock, offset_ms: offset_ms)));
+    }
+    world.assert_empty_after("host1", 4);
+}
+
+#[test]
+fn a_correction_of_the_clusters_time_does_not_reuse_the_quiet_period_of_an_earlier_drain() {
+    let mut world = World::managed();
+    world.start_drain("host1");
+    world.run(14);
+    world.apply_as("leader", Kind::SetClock(message!(SetClock, offset_ms: 7_000_i64)));
+    world.restore("host1");
+    world.start_drain("host1");
+    world.assert_empty_after("host1", 16);
+}
+
+#[test]
 fn a_later_failure_withdraws_the_clearance_until_ceph_is_quiet_again() {
     let mut world = World::with_host1_drained();
     world.osd(2).up = false;

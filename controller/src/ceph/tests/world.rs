@@ -118,7 +118,7 @@ impl World {
 
     /// Returns whether there was work.
     fn step(&mut self) -> bool {
-        let mut commands = drain_steps::plan(&self.state, self.now_ms);
+        let mut commands = drain_steps::plan(&self.state, self.state.time_at(self.now_ms));
         commands.retain(|kind| !matches!(kind, Kind::EndDrain(end) if self.planner.holds_drain(&self.state, &end.host, self.now)));
         commands.extend(self.planner.commands(&self.state, self.now));
         if let Some(kind) = commands.into_iter().next() {
