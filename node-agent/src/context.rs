@@ -1,7 +1,7 @@
 //! The state that the agent's tasks share. This module does not depend on the tasks.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::atomic::AtomicU32;
+use std::sync::atomic::{AtomicBool, AtomicU32};
 use std::sync::{Arc, Mutex, MutexGuard};
 
 use drover_pki::Credentials;
@@ -84,6 +84,8 @@ pub struct Context {
     pub register_again: Notify,
     /// The cluster's feature level at the last registration. At a lower level, controllers store fewer host fields.
     pub registered_level: AtomicU32,
+    /// Whether the host has joined a restored cluster that has not accepted its registration yet.
+    pub(crate) awaits_adoption: AtomicBool,
     /// The load report to send with the next heartbeat.
     pub load: watch::Sender<Option<LoadReport>>,
     /// Runs the checks for `ctl host check`.
@@ -134,6 +136,7 @@ impl Context {
             heartbeat_now: Notify::new(),
             register_again: Notify::new(),
             registered_level: AtomicU32::new(u32::MAX),
+            awaits_adoption: AtomicBool::new(false),
             load: watch::Sender::default(),
             inspector: machine.inspector,
             boot_id: machine.hardware.boot_id,

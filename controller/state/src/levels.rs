@@ -334,6 +334,13 @@ pub const ISSUE_FLOOR: u32 = 4;
 /// After a cluster restore, a paused run does not resume if any host's report shows that one of its volumes has moved away.
 pub const UNHEARD_MOVES: u32 = 4;
 
+/// After a cluster restore, a reported run ends only with proof. No other boot takes a host over in the middle of its report, and
+/// each run that is omitted, or whose VM is renamed, is a stray run.
+pub const REPORTED_RUNS: u32 = 5;
+
+/// A VM that a restored cluster creates from a host's report regains the snapshots, migrations and backups of its UUID.
+pub const ADOPTED_REFERENCES: u32 = 5;
+
 /// The refusal of a VM that lacks its team's label names the label.
 pub const LABEL_HINTS: u32 = 4;
 

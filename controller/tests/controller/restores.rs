@@ -126,6 +126,7 @@ async fn stop_report_with_an_old_epoch_clears_a_stray_vm_run() {
         spec: Some(host_spec("host1", "127.0.0.1:1")),
         runs: Some(v1::HostRuns {
             vms: vec![run(2), run(1)],
+            ending: vec![run(3)],
             ..Default::default()
         }),
         ..Default::default()
@@ -138,6 +139,11 @@ async fn stop_report_with_an_old_epoch_clears_a_stray_vm_run() {
             .read(|state| state.has_stray_run("host1", "one", 1))
     };
     assert!(is_stray());
+    assert!(
+        cluster
+            .node(0)
+            .read(|state| state.has_stray_run("host1", "one", 3))
+    );
     let ended = v1::ReportVmRequest {
         host: "host1".into(),
         vm: "one".into(),

@@ -196,6 +196,7 @@ async fn register_once(context: &Context, spec: &HostSpec) -> Result<Settings, A
         if !known_boot_id.is_empty() && known_boot_id != request.known_boot_id() {
             request.known_boot_id = Some(known_boot_id.clone());
         } else if answer.get_ref().tell_runs && request.runs.is_none() {
+            context.awaits_adoption.store(true, Ordering::SeqCst);
             // Join the restored cluster before reporting runs, so that the old controllers cannot invalidate the report.
             if answer.get_ref().lineage.is_some() {
                 join_cluster(context, &answer)?;
@@ -207,6 +208,7 @@ async fn register_once(context: &Context, spec: &HostSpec) -> Result<Settings, A
             break answer;
         }
     };
+    context.awaits_adoption.store(false, Ordering::SeqCst);
     let (lineage, level) = (
         check_cluster(context, &answer)?.lineage(),
         answer.get_ref().feature_level,

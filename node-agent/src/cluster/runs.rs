@@ -137,7 +137,8 @@ pub async fn report(context: &Context, pools: &[String]) -> HostRuns {
         ..runs(context)
     };
     ask_whether_running(context, &mut runs.vms).await;
-    runs.vms.retain(|run| !has_lost_volume(run, &volumes, &on_ceph));
+    let is_ending = |run: &mut VmRun| has_lost_volume(run, &volumes, &on_ceph);
+    runs.ending = runs.vms.extract_if(.., is_ending).collect();
     let (found, mut bytes) = (volumes.len(), runs.encoded_len());
     volumes.retain(|volume| {
         // Add 4 bytes for the protobuf tag and length.

@@ -66,6 +66,8 @@ pub struct Script {
     pub unknown_host: bool,
     /// Act as a restored cluster, which asks a registering host to report its running VMs.
     pub restored: bool,
+    /// Refuse each report of running VMs, because another machine has the host's name.
+    pub name_taken: bool,
     /// The cluster's lineage. If set, registration and heartbeat responses carry the formation header, and heartbeats
     /// with another lineage are rejected.
     pub lineage: Option<Lineage>,
@@ -251,6 +253,9 @@ impl Fleet for FakeFleet {
         let tell_runs = self.script.borrow().restored && request.runs.is_none();
         if let Some(runs) = request.runs {
             self.note(Call::Runs(runs))?;
+            if self.script.borrow().name_taken {
+                return self.answer(Err(ApiError::new(Code::HostNameTaken, "another machine").into()));
+            }
         }
         let settings = Settings {
             lease_ms: LEASE_MS,

@@ -14,7 +14,8 @@ use tonic::transport::Endpoint;
 use crate::PATIENCE;
 use crate::fake_fleet::{Call, FakeFleet};
 use crate::fake_vmm::CPU_FEATURES;
-use crate::world::{KVM_CAPS, World, run};
+use crate::vm_tests::started;
+use crate::world::{KVM_CAPS, World, kill_9, run};
 
 fn registered(call: &Call) -> Option<HostSpec> {
     match call {
@@ -162,6 +163,29 @@ pub async fn host_drops_old_controllers_before_reporting_to_a_restored_cluster()
     world.fleet.until("the report", is_report).await;
     let stored = drover_node_agent::lineage::load(&world.config.data_dir);
     assert_eq!(stored.lineage().restores, 5);
+}
+
+pub async fn host_that_a_restored_cluster_refuses_reports_no_ended_runs() {
+    let world = World::new().await;
+    let _agent = world.agent().await;
+    world.fleet.say(started);
+    let info = world.until_state("e1-start", VmmState::Running).await;
+    world.fleet.say(|script| {
+        (script.restored, script.name_taken, script.unknown_host) = (true, true, true);
+    });
+    let is_report = |call: &Call| matches!(call, Call::Runs(_)).then_some(());
+    world.fleet.until("the report", is_report).await;
+    kill_9(&info);
+    let lacks_run = |call: &&Call| matches!(call, Call::Runs(runs) if runs.vms.is_empty());
+    let has_noticed = |calls: &[Call]| calls.iter().filter(lacks_run).count() >= 2;
+    world
+        .fleet
+        .until_calls("two reports without the run", has_noticed)
+        .await;
+    let is_end = |call: &Call| matches!(call, Call::Vm(report) if report.state() == VmState::Failed);
+    assert!(!world.fleet.calls().iter().any(is_end));
+    world.fleet.say(|script| script.name_taken = false);
+    world.fleet.until_vm(VmState::Failed, 1).await;
 }
 
 pub async fn a_controller_of_an_older_version_is_not_obeyed_after_a_restore() {

@@ -77,6 +77,31 @@ pub async fn volumes_are_attached_as_disks_and_created_only_once() {
     assert_eq!(std::fs::read(&base).unwrap(), content, "what was there stays");
 }
 
+pub async fn run_whose_file_is_gone_is_reported_as_ending_to_a_restored_cluster() {
+    let world = World::new().await;
+    let file = world.config.pools["default"].join("data/data.raw");
+    std::fs::create_dir(file.parent().unwrap()).unwrap();
+    std::fs::File::create(&file).unwrap().set_len(BYTES).unwrap();
+    let _agent = world.agent().await;
+    world.fleet.say(|script| {
+        script.desired = with_disks(vec![volume("data", "default", true)]);
+        script.grants = vec![("vm1".into(), 1)];
+    });
+    world.until_state("e1-start", VmmState::Running).await;
+    std::fs::remove_file(file).unwrap();
+    world
+        .fleet
+        .say(|script| (script.restored, script.unknown_host) = (true, true));
+    let report = |call: &Call| match call {
+        Call::Runs(runs) => Some(runs.clone()),
+        _ => None,
+    };
+    let runs = world.fleet.until("the report", report).await;
+    assert_eq!(runs.vms, []);
+    let ending = runs.ending.iter().map(|run| (run.vm.as_str(), run.running));
+    assert_eq!(ending.collect::<Vec<_>>(), [("vm1", Some(true))]);
+}
+
 pub async fn unavailable_volume_fails_the_start_before_a_vmm_is_spawned() {
     for (bad, code) in [
         (volume("data", "tape", false), Code::PoolNotFound),

@@ -11,6 +11,7 @@ use prost::bytes::Bytes;
 use tokio::time::sleep;
 
 use super::client::{self, Request};
+use super::unreachable::has_interrupted_report;
 use super::{LOSSES, OPEN, new_request_id};
 use crate::checks;
 use crate::cluster::{cluster, until};
@@ -18,6 +19,7 @@ use crate::controller::{Controller, Down, PORT};
 use crate::identities::CONTROLLERS;
 use crate::kernel::net::{Effect, impair};
 use crate::kernel::{self, lock, random};
+use crate::server::Server;
 use crate::timeline::{self, note, violation};
 
 /// The methods that only procedures call.
@@ -367,8 +369,8 @@ async fn confirm_restore() {
             .filter(|server| !is_accounted_for(server.name))
             .collect();
         // Either a copy or its original has not reported. The original reboots when its copy is switched off.
-        if missing.iter().all(|server| !server.is_on()) && servers.iter().all(|server| !server.has_copy_on())
-        {
+        let cannot_report = |server: &&Arc<Server>| !server.is_on() || has_interrupted_report(server);
+        if missing.iter().all(cannot_report) && servers.iter().all(|server| !server.has_copy_on()) {
             let request = Request::new(v1::EndRecoveryRequest {
                 request_id: new_request_id(),
                 machines_off: true,
@@ -416,6 +418,10 @@ async fn end_recovery() -> bool {
     if !until(STEP_TIMEOUT, || {
         cluster().switch_on_forgotten_hosts();
         missing() == Some(None)
+            || cluster()
+                .servers
+                .iter()
+                .any(|server| has_interrupted_report(server))
     })
     .await
     {

@@ -7,14 +7,14 @@ use std::time::Duration;
 
 use drover_proto::Code;
 use drover_proto::v1::ConfirmHostOffRequest;
-use drover_state::State;
+use drover_state::{State, check_takeover};
 use tokio::time::sleep;
 
 use super::client::{self, Request};
 use super::{ATTEMPTS, OPEN, new_request_id, steps};
 use crate::checks;
 use crate::cluster::cluster;
-use crate::kernel::{self, random};
+use crate::kernel::{self, lock, random};
 use crate::server::Server;
 use crate::timeline;
 
@@ -25,6 +25,15 @@ const GONE_AFTER: Duration = Duration::from_secs(20);
 fn is_unreachable(state: &State, server: &Server, why: Code) -> bool {
     let reason = state.host(server.name).and_then(|host| host.unreachable.as_ref());
     reason.is_some_and(|reason| reason.code == why.as_str())
+}
+
+/// Whether a restored cluster refuses the host, because it has rebooted in the middle of its report.
+pub(super) fn has_interrupted_report(server: &Server) -> bool {
+    let boot_id = lock(&server.host).boot_id().unwrap_or_default().to_owned();
+    let is_refused = |state: &State| {
+        Some(state.awaits_report_of(server.name) && check_takeover(state, server.name, &boot_id, "").is_err())
+    };
+    !server.has_copy_on() && cluster().look(is_refused) == Some(true)
 }
 
 /// The confirmation is true, because the host stays off until it is answered. No copy of the host may run.
@@ -60,7 +69,7 @@ pub async fn keep_intervening(end: Duration) {
 }
 
 /// Rescues the hosts whose witnesses will never return, such as copies of hosts. Default witnesses must not need
-/// that. Call it after the repair. Never returns.
+/// that. Also rescues hosts with an interrupted report. Call it after the repair. Never returns.
 pub async fn rescue_hosts() {
     let mut stuck_since = BTreeMap::new();
     loop {
@@ -75,7 +84,7 @@ pub async fn rescue_hosts() {
                 )
             };
             let since = stuck_since.remove(server.name).unwrap_or_else(kernel::now);
-            if cluster().look(is_stuck) != Some(true) {
+            if cluster().look(is_stuck) != Some(true) && !has_interrupted_report(server) {
                 continue;
             }
             if kernel::now() >= since + GONE_AFTER {

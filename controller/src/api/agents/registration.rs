@@ -184,7 +184,8 @@ async fn adopt(
             .complete(state, &mut runs.volumes);
         state.keep_pool_news(&mut runs);
         runs.strip_to(state.feature_level());
-        runs.vms.iter_mut().for_each(clear_transient_fields);
+        let all = runs.vms.iter_mut().chain(&mut runs.ending);
+        all.for_each(clear_transient_fields);
         let is_unknown = |run: &&VmRun| run.desired.is_none() && state.vm(&run.vm).is_none();
         runs.vms.iter().find(is_unknown).map(|run| run.vm.clone())
     });
@@ -204,6 +205,10 @@ async fn adopt(
         vms,
         ..HostRuns::default()
     });
+    let ending = split_runs(runs.ending).into_iter().map(|ending| HostRuns {
+        ending,
+        ..HostRuns::default()
+    });
     // Propose the pools' volumes before the VM runs, because the volumes are needed to detect outdated runs.
     let pools = pieces(runs.volumes, RUNS_BYTES_MAX, Message::encoded_len);
     let pools = pools.into_iter().map(|volumes| HostRuns {
@@ -219,7 +224,13 @@ async fn adopt(
         snapshot_copies,
         ..HostRuns::default()
     });
-    for runs in pools.chain(copies).chain(numbers).chain(reported).chain(seen) {
+    for runs in pools
+        .chain(copies)
+        .chain(numbers)
+        .chain(reported)
+        .chain(ending)
+        .chain(seen)
+    {
         let piece = AdoptHost {
             spec: Some(spec.clone()),
             runs: Some(runs),

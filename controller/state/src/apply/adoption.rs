@@ -18,7 +18,9 @@ use super::leases::is_left_alone;
 use super::reported_terms::checked_terms;
 use super::{Applied, Tx, reason};
 use crate::fields::{self, invalid};
-use crate::levels::{ADOPTED_STARTS, CLUSTER_CPUS, IDENTITIES, KVM_CPUS, WITNESSES};
+use crate::levels::{
+    ADOPTED_REFERENCES, ADOPTED_STARTS, CLUSTER_CPUS, IDENTITIES, KVM_CPUS, REPORTED_RUNS, WITNESSES,
+};
 use crate::limits::{
     CPU_EXTENSIONS_MAX, EPOCH_MAX, HOSTS_MAX, NETWORKS_MAX, OPTIONAL_CPU_FEATURES_MAX, RESTORE_GAP,
     VOLUMES_MAX,
@@ -73,9 +75,14 @@ impl Tx<'_> {
             }
             self.note_if_refused(&host, &run);
         }
+        for run in &runs.ending {
+            self.note_if_refused(&host, &self.state.run_from_agent(run));
+        }
         self.record_highest_epochs(runs.highest);
         if report.last {
-            if self.state.feature_level >= WITNESSES && !report.all.is_empty() {
+            let has_runs = !report.all.is_empty()
+                || self.state.feature_level >= REPORTED_RUNS && self.state.has_stray_runs(&host);
+            if self.state.feature_level >= WITNESSES && has_runs {
                 // The lost controllers may have granted these runs a longer lease than the backup records.
                 self.await_earlier_leases(self.state.host_timeout_ms_max());
             }
@@ -222,7 +229,11 @@ impl Tx<'_> {
                 true => spec.uuid.clone(),
                 false => self.new_uuid(&run.vm),
             };
-            self.insert_vm(spec, uuid, true);
+            self.insert_vm(spec, uuid.clone(), true);
+            if self.state.feature_level >= ADOPTED_REFERENCES {
+                // The VM may have been renamed, and its record removed because another VM was reported under the old name.
+                self.regain_references(&uuid, &run.vm);
+            }
             self.vm_mut(&run.vm).epoch_floor = epoch_floor;
         }
         if let Some(desired) = desired {
@@ -609,6 +620,8 @@ impl Tx<'_> {
             if runs || !knows {
                 continue;
             }
+            // An earlier attempt of the agent may have reported the run.
+            self.note_unproven_end(&name);
             if state == VmState::Stopping {
                 self.finish_run(&name, "its VMM has ended");
             } else {

@@ -18,7 +18,9 @@ use crate::fields;
 use crate::hosts::fencing::explain_wait;
 use crate::hosts::identity::{check_host_ids, check_takeover};
 use crate::hosts::{check_not_switching_off, id_changed};
-use crate::levels::{AUTOSTART, GRACE_PERIODS, NETWORKS, RECOVERY, RETURNING_AGENTS, TAKEOVER_CHECKS};
+use crate::levels::{
+    AUTOSTART, GRACE_PERIODS, NETWORKS, RECOVERY, REPORTED_RUNS, RETURNING_AGENTS, TAKEOVER_CHECKS,
+};
 use crate::limits::{EARLIER_BOOTS_MAX, HOSTS_MAX, TEXT_BYTES_MAX};
 use crate::requests::validate;
 use crate::state::{epoch_of, spec_of};
@@ -77,15 +79,17 @@ impl Tx<'_> {
             return Err(fields::invalid("spec", "spec is missing".to_owned()));
         };
         self.check_not_overtaken(spec, &update.known_boot_id)?;
-        // Reject a registration that the leader validated before a cluster restore: the host must report its VMs first.
-        if self.state.awaits_report_of(&spec.name) {
-            let message = format!(
-                "a backup was restored in the meantime: {} must report its VMs",
-                spec.name
-            );
-            return Err(ApiError::new(Code::HostNotFound, message).field("spec.name"));
-        }
+        self.check_has_reported("spec.name", &spec.name)?;
         self.register_host(spec)
+    }
+
+    /// Rejects an agent's call that the leader validated before a cluster restore: the host must report its VMs first.
+    fn check_has_reported(&self, field: &str, host: &str) -> Result<(), ApiError> {
+        if !self.state.awaits_report_of(host) {
+            return Ok(());
+        }
+        let message = format!("a backup was restored in the meantime: {host} must report its VMs");
+        Err(ApiError::new(Code::HostNotFound, message).field(field))
     }
 
     /// Rejects a stale registration. `known_boot_id` is the boot id that the leader knew; empty if it knew none.
@@ -275,6 +279,10 @@ impl Tx<'_> {
 
     pub(super) fn host_up(&mut self, up: &HostUp) -> Applied {
         let now_ms = self.now_ms;
+        if self.state.feature_level >= REPORTED_RUNS {
+            // The leader could declare the host down again without its keeper's terms, which only a complete report has.
+            self.check_has_reported("host", &up.host)?;
+        }
         if self.checks_takeovers() {
             check_takeover(self.state, &up.host, &up.boot_id, &up.installation)?;
             // Reject a heartbeat with another installation id, because only a registration may change that id.

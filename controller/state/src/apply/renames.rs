@@ -10,12 +10,13 @@ use super::conflicts::{has_not_resumed, is_unconfirmed};
 use super::volumes::answer;
 use super::{Applied, Tx};
 use crate::fields::{self, quoted};
-use crate::levels::{RENAMED_SUBJECTS, VOLUME_IDENTITIES};
+use crate::levels::{RENAMED_SUBJECTS, REPORTED_RUNS, VOLUME_IDENTITIES};
 use crate::limits::EPOCH_MAX;
 use crate::operations::conflicts::{Intent, check_free, check_no_operation};
 use crate::operations::table::OperationBy;
 use crate::state::index::By;
 use crate::state::{epoch_of, snapshot_number, spec_of, specs_of};
+use crate::storage::snapshots::snapshot_spec;
 use crate::storage::stored_names::{free_name, rename_disk};
 use crate::storage::volumes::check_at_rest;
 use crate::vms::checks::wrong_vm_state;
@@ -112,8 +113,19 @@ impl Tx<'_> {
         }
     }
 
+    /// Gives the new VM `name` what an earlier record with its UUID has left behind, possibly under another name.
+    pub(super) fn regain_references(&mut self, uuid: &str, name: &str) {
+        let snapshots = self.state.snapshots();
+        let own = snapshots.filter(|snapshot| snapshot_spec(snapshot).uuid == uuid);
+        let snapshots: Vec<u64> = own.filter_map(|snapshot| snapshot_number(&snapshot.id)).collect();
+        self.rename_references(uuid, name, snapshots);
+        self.change_records_of(uuid, |record| {
+            (record.deleted_event, record.deleted_ms, record.vm, record.labels) = Default::default();
+        });
+    }
+
     /// Renames the VM `uuid` to `new` in `snapshots`, and in the VM's migrations and operations.
-    pub(super) fn rename_references(&mut self, uuid: &str, new: &str, snapshots: Vec<u64>) {
+    fn rename_references(&mut self, uuid: &str, new: &str, snapshots: Vec<u64>) {
         for number in snapshots {
             let snapshot = self.snapshot_mut(number);
             new.clone_into(&mut snapshot.vm);
@@ -179,13 +191,19 @@ impl Tx<'_> {
             let is_free =
                 |name: &str| self.state.vm(name).is_none() && !self.state.retired.contains_key(name);
             let aside = free_name(&run.vm, is_free);
+            self.note_unproven_end(&run.vm);
             self.change_vm_name(&run.vm, &aside);
             let message = format!(
                 "{} is named {aside} now: another VM got its name after the backup",
                 run.vm
             );
             self.vm_event("vm.renamed", &aside, message);
+            if self.state.feature_level >= REPORTED_RUNS {
+                self.hold_reported(&aside, "its reported run is from before another VM got its name");
+            }
         }
+        // The agent knows an earlier run only under the old name.
+        self.note_unproven_end(&old);
         self.change_vm_name(&old, &run.vm);
         let message = format!("{old} was renamed to {} after the backup", run.vm);
         self.vm_event("vm.renamed", &run.vm, message);

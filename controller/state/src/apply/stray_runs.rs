@@ -14,7 +14,7 @@ use drover_proto::v1::{ReportVmRequest, StrayRun, Vm, VmRun, VmSpec, VmState};
 use super::Tx;
 use super::conflicts::is_unconfirmed;
 use crate::fields;
-use crate::levels::WITNESSES;
+use crate::levels::{REPORTED_RUNS, WITNESSES};
 use crate::state::{epoch_of, host_of, occupies, spec_of};
 use crate::vms::uuid::uuid_of;
 
@@ -53,6 +53,14 @@ impl Tx<'_> {
         if occupies(vm) && !is_unconfirmed(vm) && !vm.reported_expired {
             let spec = spec_of(vm);
             self.note_stray_run(host_of(vm), &spec.name, epoch_of(vm), Some(spec));
+        }
+    }
+
+    /// Records the adopted run of the VM, if it has one, as stray before the VM loses that run or its name.
+    pub(super) fn note_unproven_end(&mut self, name: &str) {
+        if self.state.feature_level >= REPORTED_RUNS {
+            let before = self.vm_mut(name).clone();
+            self.note_abandoned(&before);
         }
     }
 

@@ -6,12 +6,16 @@
 //! ```
 //!
 //! An empty id, from an older agent, matches any id. No other installation can take over a host with stray runs.
+//!
+//! After a cluster restore, a host is down until its report is complete, although no lease has expired. Once the report has
+//! named a run, only the same boot and installation may continue, until a user confirms that their machine is off.
 
 use drover_proto::v1::Vm;
 use drover_proto::{ApiError, Code};
 
 use crate::hosts::id_changed;
-use crate::state::{State, host_of};
+use crate::levels::REPORTED_RUNS;
+use crate::state::{State, host_of, occupies};
 use crate::vms::restore_waits::until_strays_end;
 
 /// Checks that an agent with these ids may take over the host: the previous agent's VMs must be unable to run.
@@ -22,9 +26,16 @@ pub fn check_takeover(state: &State, host: &str, boot_id: &str, installation: &s
     if state.host_is_up(host) {
         return check_host_ids(state, host, boot_id, installation);
     }
+    if state.has_partial_report(host) && check_host_ids(state, host, boot_id, installation).is_err() {
+        let known = state.host(host).and_then(|known| known.spec.as_ref());
+        let message = format!(
+            "the agent at {} has begun to report the VMs of {host} to the restored cluster, and this is another machine, boot or installation. If that agent's machine is off or has rebooted, confirm it: ctl host confirm-off {host}. Otherwise give this one another name and its own certificate",
+            known.map_or("", |known| known.agent_addr.as_str())
+        );
+        return Err(ApiError::new(Code::HostNameTaken, message).field("host"));
+    }
     // Reject another installation while the host has stray runs, because it would wrongly report them as ended.
-    let has_stray_runs = state.host(host).is_some_and(|known| !known.stray_runs.is_empty());
-    if has_stray_runs && id_changed(state.installation_of(host), installation) {
+    if state.has_stray_runs(host) && id_changed(state.installation_of(host), installation) {
         let message = format!(
             "another installation cannot replace {host} {}",
             until_strays_end(host)
@@ -64,6 +75,19 @@ pub fn check_host_ids(state: &State, host: &str, boot_id: &str, installation: &s
 }
 
 impl State {
+    /// Whether the host has reported runs since the cluster was restored, but has not completed its report.
+    fn has_partial_report(&self, host: &str) -> bool {
+        // After a restore by an older release, a user's command can mark an unreported run as adopted.
+        let tracks_runs = self
+            .restored_backup
+            .is_some_and(|backup| backup.confirmed.is_some());
+        let is_adopted = |vm: &Vm| occupies(vm) && vm.adoptable_epoch == 0;
+        self.feature_level >= REPORTED_RUNS
+            && tracks_runs
+            && self.awaits_report_of(host)
+            && (self.has_stray_runs(host) || self.vms_on(host).any(is_adopted))
+    }
+
     /// The installation id of the host's agent; empty if it reports none.
     pub(crate) fn installation_of(&self, host: &str) -> &str {
         let spec = self.host(host).and_then(|host| host.spec.as_ref());

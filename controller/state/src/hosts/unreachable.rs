@@ -36,8 +36,7 @@ impl State {
 
     /// Whether any VMM that the cluster still depends on may exist on the host.
     pub fn has_runs(&self, name: &str) -> bool {
-        let has_stray_runs = self.host(name).is_some_and(|host| !host.stray_runs.is_empty());
-        has_stray_runs || self.vms_involving(name).into_iter().any(occupies)
+        self.has_stray_runs(name) || self.vms_involving(name).into_iter().any(occupies)
     }
 
     /// Whether withholding grants lets the VM's lease expire. A keeper would extend it for as long as the VMM runs.

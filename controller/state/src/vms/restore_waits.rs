@@ -39,6 +39,11 @@ impl State {
         Some(ApiError::new(Code::Recovering, message).into())
     }
 
+    /// Whether the host has yet to report the end of any stray run.
+    pub(crate) fn has_stray_runs(&self, host: &str) -> bool {
+        self.host(host).is_some_and(|host| !host.stray_runs.is_empty())
+    }
+
     /// Whether the host has yet to report the end of this stray run.
     pub fn has_stray_run(&self, host: &str, vm: &str, epoch: u64) -> bool {
         let mut runs = self.host(host).into_iter().flat_map(|host| &host.stray_runs);

@@ -24,7 +24,7 @@ pub fn cluster() -> Cluster {
     cluster_at_level(FEATURE_LEVEL)
 }
 
-fn cluster_at_level(level: u32) -> Cluster {
+pub fn cluster_at_level(level: u32) -> Cluster {
     let mut c = formed_at_level("prod", 1_796_000_000_000, level);
     for host in HOSTS {
         c.ok(Kind::RegisterHost(host_spec(host)));

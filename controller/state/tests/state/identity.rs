@@ -13,7 +13,7 @@ use drover_state::{broken_references, desired, pool_entries, uuid_of};
 
 const MIB: u64 = 1 << 20;
 
-fn rename_vm(name: &str, new_name: &str) -> Kind {
+pub fn rename_vm(name: &str, new_name: &str) -> Kind {
     Kind::RenameVm(RenameVmRequest {
         request_id: String::new(),
         name: name.into(),

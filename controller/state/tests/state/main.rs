@@ -95,6 +95,7 @@ mod recovery;
 mod references;
 mod registration_order;
 mod releases;
+mod reported_runs;
 mod restarts;
 mod restore_waits;
 mod retirement;

@@ -29,7 +29,7 @@ fn changed_report(host: &str, state: &State, change: impl FnOnce(&mut HostRuns))
 }
 
 /// The report of a host whose last desired state came from `state`.
-fn reports(host: &str, state: &State, running: Option<bool>) -> Kind {
+pub fn reports(host: &str, state: &State, running: Option<bool>) -> Kind {
     changed_report(host, state, |runs| {
         runs.vms.iter_mut().for_each(|run| run.running = running);
     })
@@ -48,14 +48,14 @@ fn recover(c: &mut Cluster, state: &State, running: Option<bool>) {
     assert_eq!(State::decode(&c.state.encode()).unwrap(), c.state);
 }
 
-fn confirm_off(host: &str) -> Kind {
+pub fn confirm_off(host: &str) -> Kind {
     Kind::ConfirmHostOff(ConfirmHostOffRequest {
         name: host.into(),
         ..ConfirmHostOffRequest::default()
     })
 }
 
-fn power_of(c: &Cluster, vm: &str) -> VmPower {
+pub fn power_of(c: &Cluster, vm: &str) -> VmPower {
     power(&c.state, c.vm(vm), c.now_ms + 3_600_000)
 }
 
@@ -66,7 +66,7 @@ fn shown_reason(c: &Cluster, vm: &str) -> String {
         .message
 }
 
-fn stopping(c: &Cluster, host: &str) -> Vec<String> {
+pub fn stopping(c: &Cluster, host: &str) -> Vec<String> {
     let runs = desired(&c.state, host).stopping.into_iter();
     runs.map(|run| format!("{}@{}", run.vm, run.epoch)).collect()
 }

@@ -1,5 +1,6 @@
 //! Reports a VMM's state and the results of its migrations to the controllers.
 
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use drover_proto::v1::{
@@ -194,8 +195,15 @@ pub async fn abort(context: &Context, migration: String, reason: Reason, phase: 
 pub async fn report_vm(context: &Context, mut request: ReportVmRequest) -> Result<(), ApiError> {
     request.host = context.config.name.clone();
     let call = context.controllers.call("report", REPORT_TIMEOUT, |mut client| {
-        let request = request.clone();
-        async move { client.report_vm(request).await }
+        // Check before each attempt. This machine may be a copy, and the cluster would apply its reports to the original's runs.
+        let (request, awaits_adoption) = (request.clone(), context.awaits_adoption.load(Ordering::SeqCst));
+        async move {
+            if awaits_adoption {
+                let message = "the restored cluster has not accepted this host yet";
+                return Err(ApiError::new(Code::HostNotFound, message).into());
+            }
+            client.report_vm(request).await
+        }
     });
     ignore_ended(call.await.map(drop))
 }

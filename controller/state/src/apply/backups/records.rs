@@ -139,7 +139,7 @@ impl Tx<'_> {
         }
     }
 
-    pub(super) fn change_records_of(&mut self, uuid: &str, change: impl Fn(&mut BackupRecord)) {
+    pub(in crate::apply) fn change_records_of(&mut self, uuid: &str, change: impl Fn(&mut BackupRecord)) {
         let records = self.state.backups.records_of(uuid);
         let stores: Vec<String> = records.iter().map(|record| record.store.clone()).collect();
         for store in stores {

@@ -34,10 +34,10 @@ use crate::operations::conflicts::{Intent, check_free, check_name_not_restored};
 use crate::scheduling::affinity::Rules;
 use crate::scheduling::placement::{Purpose, check_feasible_on};
 use crate::state::backups::staged;
-use crate::state::{State, snapshot_number, spec_of};
+use crate::state::{State, spec_of};
 use crate::storage::clone_names::volume_of_clone;
 use crate::storage::images::{check_images_exist, is_download};
-use crate::storage::snapshots::{is_unchanged, snapshot_spec};
+use crate::storage::snapshots::is_unchanged;
 use crate::storage::stored_names::rename_disk;
 use crate::vms::checks::wrong_vm_state;
 use crate::vms::copies::CopyFor;
@@ -616,15 +616,7 @@ impl Tx<'_> {
     fn bring_back(&mut self, spec: VmSpec, saved: &Saved, task: &BackupTask) {
         let name = spec.name.clone();
         self.insert_vm(spec, task.uuid.clone(), false);
-        let own = self
-            .state
-            .snapshots()
-            .filter(|snapshot| snapshot_spec(snapshot).uuid == task.uuid);
-        let snapshots: Vec<u64> = own.filter_map(|snapshot| snapshot_number(&snapshot.id)).collect();
-        self.rename_references(&task.uuid, &name, snapshots);
-        self.change_records_of(&task.uuid, |record| {
-            (record.deleted_event, record.deleted_ms, record.vm, record.labels) = Default::default();
-        });
+        self.regain_references(&task.uuid, &name);
         let knows_health = self.state.feature_level >= BACKUP_HEALTH;
         let record = self.record_mut(task);
         if record.last_good.is_none() {
