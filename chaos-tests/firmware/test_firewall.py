@@ -89,7 +89,7 @@ def boot_on_gateway_host(vm: Vm) -> Shell:
         lambda: all(ip in vm.ctl("host", "show", host) for host, ip in ADDRESSES.items()),
         interval_s=INTERVAL_S,
     )
-    vm.ctl("network", "create", NETWORK, "--nat", "--isolate", f"--reachable={ROUTER}")
+    vm.ctl("network", "create", NETWORK, "--nat", f"--reachable={ROUTER}")
     gateway = until("a gateway host", lambda: vm.cluster.ctl("network", "show", NETWORK)["gateway_host"])
     (other,) = ADDRESSES.keys() - {gateway}
     rules = [f"--allow-{way}={protocol}/{PORT}" for way in ("in", "out") for protocol in ("tcp", "udp")]

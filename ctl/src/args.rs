@@ -169,7 +169,7 @@ pub enum Command {
     /// Limit the vCPUs, memory and storage of teams
     #[command(subcommand)]
     Quota(quota::QuotaCommand),
-    /// Publish templates, disk images and networks to teams
+    /// Publish templates, images and networks to teams
     #[command(subcommand)]
     Publication(publication::PublicationCommand),
     /// Send problems by mail or to webhooks

@@ -324,6 +324,7 @@ impl Client {
         let request = CreateNetworkRequest {
             request_id: request_id(),
             network: Some(network.clone()),
+            no_isolate: !network.isolate,
         };
         self.call(&request, |mut client, request| async move {
             client.create_network(request).await

@@ -72,7 +72,7 @@ struct SettingsChange {
     /// Delay between the starts of VMs of different priorities after a power cut or a cluster shutdown, in
     /// milliseconds; at most 3600000.
     start_delay_ms: Option<u64>,
-    /// Whether teams may create volumes from disk images, which lets them read the images' contents.
+    /// Whether teams may use, and so read, images that are not published to them.
     team_images: Option<bool>,
     /// Changes to the migration policy of the cluster; null resets all its fields.
     #[serde(default, deserialize_with = "MigrationPolicyChange::null_as_reset")]

@@ -33,7 +33,8 @@ list_query! { ImageQuery of "images" {} }
 
 /// List the images with the hosts that have them
 ///
-/// A team does not see images that were uploaded or downloaded for one VM.
+/// A team sees the images that are published to it. With `team_images` it also sees the others, except those that were
+/// uploaded or downloaded for one VM.
 #[utoipa::path(get, path = "/images", params(ImageQuery), responses((status = 200, body = Page<ImageView>)))]
 async fn list_images(call: Call, Params(query): Params<ImageQuery>) -> Answer<Page<ImageView>> {
     let allow_stale = query.allow_stale();

@@ -39,7 +39,7 @@ async fn list_publications(
     query.part().answer(all.publications, |one| one.subject.clone())
 }
 
-/// Publish a template, disk image or network to teams
+/// Publish a template, image or network to teams
 ///
 /// The teams can read all data on the disks of a template, and in an image.
 #[utoipa::path(post, path = "/publications", request_body = NewPublication, responses((status = 200, body = PublicationView)))]

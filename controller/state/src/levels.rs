@@ -288,6 +288,16 @@ pub const SAVED_VOLUME_OWNERS: u32 = 4;
 /// Templates, disk images and networks can be published to teams.
 pub const PUBLICATIONS: u32 = 4;
 
+/// Teams need a publication for kernels, initrds and ISO images too. Reaching this level publishes those that they use.
+pub const PUBLISHED_IMAGES: u32 = 5;
+
+/// The leader isolates a new NAT network unless the request declines. Below this level a controller that forwards the
+/// request could drop `no_isolate`.
+pub const ISOLATED_NETWORKS: u32 = 5;
+
+/// No NIC gets an address that a firewall rule names unless it asks for it. Below this level only teams' NICs avoid them.
+pub const NAMED_ADDRESSES: u32 = 5;
+
 /// The local volumes of a clone are created on a host that its anti-affinity groups leave free.
 pub const CLONES_APART: u32 = 4;
 

@@ -47,11 +47,14 @@ pub struct NetworkArgs {
     /// Connect VMs to the outside through one of the hosts (NAT), with DHCP; subnet and VNI have defaults
     #[arg(long, conflicts_with = "bridge")]
     pub nat: bool,
-    /// Keep VMs away from private addresses, hosts, controllers and storage
+    /// Keep VMs away from private addresses, hosts, controllers and storage [default with --nat]
     #[arg(long, requires = "nat")]
     pub isolate: bool,
-    /// Let VMs reach these addresses despite --isolate; can be repeated
-    #[arg(long, requires = "isolate", value_name = "IP|CIDR")]
+    /// Let VMs reach everything that the gateway host reaches
+    #[arg(long, requires = "nat", conflicts_with_all = ["isolate", "reachable"])]
+    pub no_isolate: bool,
+    /// Let VMs reach these addresses despite isolation; can be repeated
+    #[arg(long, requires = "nat", value_name = "IP|CIDR")]
     pub reachable: Vec<String>,
     /// Unused address in the hosts' LAN for port forwards, which follows the gateway host
     #[arg(long, requires = "nat", value_name = "IP")]
@@ -143,6 +146,9 @@ pub async fn run(session: &Session, command: NetworkCommand) -> Result<()> {
             let request = v1::CreateNetworkRequest::from(NewNetwork::from(args));
             let view = NetworkView::from(client.ask::<rpc::CreateNetwork>(request).await?);
             let mut sentence = format!("{} created: {}", view.name, view.what());
+            if view.nat {
+                sentence += &format!("; {}", view.isolation());
+            }
             if view.preferred_gateway_host.is_some() {
                 sentence += &format!("; gateway host: {}", view.gateway_line());
             }
@@ -175,6 +181,7 @@ impl From<NetworkArgs> for NewNetwork {
             vxlan,
             nat,
             isolate,
+            no_isolate,
             reachable,
             floating_address,
             gateway_host,
@@ -208,7 +215,7 @@ impl From<NetworkArgs> for NewNetwork {
             allow_vlan_tags,
             allow_dhcp_server,
             nat,
-            isolate,
+            isolate: (isolate || no_isolate).then_some(isolate),
             reachable,
             floating_address,
             preferred_gateway_host: gateway_host,

@@ -12,7 +12,7 @@ use crate::view::publication::audience;
 /// `ctl publication …`
 #[derive(Debug, Subcommand)]
 pub enum PublicationCommand {
-    /// Let teams clone a template, copy a disk image, or connect to a network
+    /// Let teams clone a template, use an image, or connect to a network
     Add(AddArgs),
     /// List what is published; a team sees what is published to it
     #[command(alias = "ls")]

@@ -179,9 +179,29 @@ fn a_nic_comes_with_the_addresses_that_were_chosen_and_goes_by_its_network_or_ma
 }
 
 #[test]
+fn a_new_nat_network_is_isolated_unless_declined() {
+    let fake = Fake::start();
+    fake.state().feature_level = 3;
+    assert_says(&fake, "network create nat0 --nat", 0, "; isolated");
+    assert_says(&fake, "network create nat1 --nat --isolate", 0, "; isolated");
+    assert_says(
+        &fake,
+        "network create nat2 --nat --no-isolate",
+        0,
+        "; not isolated",
+    );
+    assert_says(
+        &fake,
+        "network create nat3 --nat --no-isolate --reachable 10.0.0.1",
+        2,
+        "--no-isolate",
+    );
+}
+
+#[test]
 fn isolation_is_not_sent_to_a_cluster_that_would_ignore_it() {
     let fake = Fake::start();
-    let create = "network create nat0 --nat --isolate --reachable 10.0.5.0/24";
+    let create = "network create nat0 --nat --reachable 10.0.5.0/24";
     fake.state().feature_level = 2;
     for line in [create, "network set nat0 --isolate"] {
         assert_says(&fake, line, 1, "isolate needs feature level 3");

@@ -233,7 +233,7 @@ pub struct SettingsView {
     pub start_delay_ms: u64,
     /// Time after which an unreachable host that witnesses still hear is fenced, in milliseconds; 0: never.
     pub fence_after_ms: u64,
-    /// Whether teams may create volumes from disk images, and so read these.
+    /// Whether teams may use, and so read, images that are not published to them.
     pub team_images: bool,
     /// Migration policy of the cluster, without the fields that have their defaults.
     pub migration_policy: MigrationPolicyView,

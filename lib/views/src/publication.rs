@@ -12,7 +12,7 @@ use crate::wire::some;
 pub enum PublicationKind {
     /// A stopped VM that teams can clone.
     Template,
-    /// A disk image from which teams can create volumes.
+    /// An image that teams can copy to volumes, boot or insert as a CD.
     Image,
     /// A network in which teams can create NICs.
     Network,

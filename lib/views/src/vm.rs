@@ -257,6 +257,7 @@ impl From<v1::VmSpec> for SpecView {
             cloud_init,
             cloud_init_revision: _,
             cloud_init_instance: _,
+            seed_only_if_new: _,
             boot: _,
             boot_order: _,
             boot_once: _,

@@ -409,10 +409,7 @@ fn use_nat(lab: &Lab) {
     lab.await_on("node1", "ctl host check node3", |said| {
         said.contains("fix: ctl host enable-tunnels")
     });
-    lab.on(
-        "node1",
-        "ctl network create plain --nat --isolate --subnet 10.9.0.0/24",
-    );
+    lab.on("node1", "ctl network create plain --nat --subnet 10.9.0.0/24");
     lab.on("node1", "ctl volume create data --size 64MiB");
     lab.on("node1", "ctl vm create nat --image probe --memory 32MiB --cmdline 'own=4M rate=200 net=echo ip=10.9.0.2' --disk data --nic plain --host node1 --start --wait");
     assert_refused(

@@ -199,7 +199,8 @@ impl Choices<'_> {
             host: sometimes(15, host_name()),
             disks: sometimes(70, self.new_disk().into_iter().collect()),
             nics: sometimes(40, self.new_nic().into_iter().collect()),
-            cloud_init: chance(10).then(CloudInit::default),
+            cloud_init: chance(if has_kernel { 10 } else { 40 }).then(CloudInit::default),
+            seed_only_if_new: !has_kernel,
             rules: known_rules
                 .filter(|_| chance(50))
                 .map_or_else(|| sometimes(10, vec![rule()]), |spec| spec.rules.clone()),

@@ -185,7 +185,7 @@ pub const COMMANDS: &[Command] = &[
     // No simulated host reaches the Ceph of these pools, so they stay empty.
     command!("AddPool", 1, |_| AddPoolRequest { name: name("ceph", 2), conf: "/ceph.conf".to_owned(), rbd_pool: "vms".to_owned(), keyring: "/keyring".to_owned() }),
     command!("RemovePool", 1, |_| RemovePoolRequest { name: name("ceph", 2) }),
-    command!("CreateNetwork", 1, |_| CreateNetworkRequest { network: Some(network()) }),
+    command!("CreateNetwork", 1, |_| CreateNetworkRequest { network: Some(network()), no_isolate: !has_firewall() || chance(30) }),
     command!("SetNetwork", 1, |of| SetNetworkRequest { name: of.network()?, dns: Some(v1::TextList { values: vec![name("10.9.9.", 3)] }) }),
     command!("DeleteNetwork", 1, |of| DeleteNetworkRequest { name: of.network()? }),
     Command { method: "ImportImage", weight: 1, make: |_, _| Some(image_import(IMAGE)) },

@@ -124,6 +124,7 @@ pub async fn populate() {
     }
     if random::chance(25) || has_firewall() {
         teams::create_user().await;
+        teams::publish_boot_images().await;
         if random::chance(50) {
             send(command_for("SetQuota")).await;
         }

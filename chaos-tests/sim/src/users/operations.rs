@@ -253,6 +253,7 @@ impl Driven {
                 subnet: format!("10.{vni}.0.0/24"),
                 ..Default::default()
             }),
+            no_isolate: false,
         })
     }
 

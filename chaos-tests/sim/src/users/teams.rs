@@ -8,8 +8,9 @@ use super::choices::{Choices, sometimes, team_label};
 use super::client::{self, Request};
 use super::commands::{Command, command};
 use super::{ATTEMPTS, new_request_id};
+use crate::host::ISO;
 use crate::identities::{TEAM_LABEL, TEAM_USER};
-use crate::kernel::random::{self, chance};
+use crate::kernel::random::{self, chance, one_of};
 
 #[rustfmt::skip]
 pub const COMMANDS: &[Command] = &[
@@ -22,8 +23,8 @@ pub const COMMANDS: &[Command] = &[
 ];
 
 fn publishable(of: &Choices<'_>) -> Option<String> {
-    Some(match random::below(4) {
-        0 => "image/base".to_owned(),
+    Some(match random::below(5) {
+        0 | 4 => format!("image/{}", one_of(["base", "probe", ISO])),
         1 => format!("network/{}", of.network()?),
         _ => format!("vm/{}", of.vm(|vm| !vm.desired_running)?),
     })
@@ -64,6 +65,20 @@ pub async fn create_user() {
         client::call(method, &request, ATTEMPTS)
             .await
             .expect("a healthy cluster accepts a new user");
+    }
+}
+
+/// Publishes most of the images that new VMs boot, so that the team's requests are both accepted and refused.
+pub async fn publish_boot_images() {
+    for image in ["probe", ISO].into_iter().filter(|_| chance(80)) {
+        let request = Request::new(v1::PublishRequest {
+            request_id: new_request_id(),
+            subject: format!("image/{image}"),
+            teams: vec![TEAM_LABEL.to_owned()],
+            all_teams: false,
+        });
+        // It is refused at a held feature level, and while the hosts still read the image.
+        let _ = client::call("Publish", &request, ATTEMPTS).await;
     }
 }
 

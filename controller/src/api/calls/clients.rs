@@ -8,9 +8,8 @@ use drover_proto::rpc::{self, Rpc};
 use drover_proto::v1::command::Kind;
 use drover_proto::v1::controller_server::Controller;
 use drover_proto::v1::{
-    self, AttachDisk, AttachNic, CreateNetwork, CreateSnapshot, DeleteNetwork, DeleteSnapshot, DeleteVm,
-    DeleteVolume, DetachDisk, DetachNic, RequestPostCopy, RestoreVm, SetVmMemory, ShutdownVm, StartVm,
-    StopVm,
+    self, AttachDisk, AttachNic, CreateSnapshot, DeleteNetwork, DeleteSnapshot, DeleteVm, DeleteVolume,
+    DetachDisk, DetachNic, RequestPostCopy, RestoreVm, SetVmMemory, ShutdownVm, StartVm, StopVm,
 };
 use tonic::{Request, Streaming};
 
@@ -110,6 +109,7 @@ handlers! {
     ListSnapshots => read_by(snapshots::list);
     GetSnapshot => read(snapshots::get);
     ListNetworks => read_by(networks::list);
+    CreateNetwork => call(networks::create);
     SetNetwork => call(networks::set);
     ListPortForwards => read_by(networks::list_forwards);
     AddPortForward => call(networks::add_forward);
@@ -212,7 +212,6 @@ handlers! {
         let v1::RestoreVmRequest { request_id: _, vm, snapshot, clone, new_addresses, pool, copy_options } = asked;
         Kind::RestoreVm(RestoreVm { vm, snapshot, clone, new_addresses, pool, copy_options })
     });
-    CreateNetwork => change(|asked| Kind::CreateNetwork(CreateNetwork { network: asked.network }));
     DeleteNetwork => change(|asked| Kind::DeleteNetwork(DeleteNetwork { name: asked.name }));
     PostcopyMigration => change(|asked| Kind::RequestPostCopy(RequestPostCopy { id: asked.id }));
 }

@@ -1,13 +1,15 @@
 //! Handlers for networks: the lists of networks and port forwards, validation of options that `apply` cannot check, and
 //! findings for `ctl host check`.
 
-use drover_proto::ApiError;
 use drover_proto::v1::command::Kind;
 use drover_proto::v1::{
-    AddPortForwardRequest, HostCheck, HostSpec, ListNetworksRequest, ListNetworksResponse,
-    ListPortForwardsRequest, ListPortForwardsResponse, Network, PortForward, Role, SetNetworkRequest, VmNic,
+    AddPortForwardRequest, CreateNetwork, CreateNetworkRequest, HostCheck, HostSpec, ListNetworksRequest,
+    ListNetworksResponse, ListPortForwardsRequest, ListPortForwardsResponse, Network, PortForward, Role,
+    SetNetworkRequest, VmNic,
 };
+use drover_proto::{ApiError, Code};
 use drover_state::access::list_publications;
+use drover_state::levels::ISOLATED_NETWORKS;
 use drover_state::{State, occupies, port_in_use};
 
 use crate::api::Shared;
@@ -48,6 +50,25 @@ pub(crate) fn list_forwards(
         state.published_ports(|vm| visible.has_vm_named(vm))
     });
     Ok(ListPortForwardsResponse { forwards })
+}
+
+/// Creates a network. The log gets the resolved isolation, so that entries without it keep their meaning.
+pub(crate) async fn create(call: Call, asked: CreateNetworkRequest) -> Result<Network, ApiError> {
+    let CreateNetworkRequest {
+        request_id,
+        mut network,
+        no_isolate,
+    } = asked;
+    if let Some(network) = &mut network {
+        if no_isolate && network.isolate {
+            let message = "no_isolate and network.isolate are both true; leave one of them out";
+            return Err(ApiError::new(Code::InvalidArgument, message).field("no_isolate"));
+        }
+        let level = call.api.consensus.read(State::feature_level);
+        network.isolate |= network.nat && !no_isolate && level >= ISOLATED_NETWORKS;
+    }
+    let create = Kind::CreateNetwork(CreateNetwork { network });
+    call.change(&request_id, create).await
 }
 
 pub(crate) async fn add_forward(call: Call, mut asked: AddPortForwardRequest) -> Result<Network, ApiError> {

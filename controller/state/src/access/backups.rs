@@ -7,12 +7,12 @@ use drover_proto::v1::{AttachVmBackup, RestoreVmBackup, RestoreVmBackupRequest};
 use drover_proto::{ApiError, Code, rpc};
 
 use super::scope::{Scope, Scoped};
-use super::targets::{Target, groups, initrd, network, new_vm, one_of, vm};
+use super::targets::{Target, chosen_image, groups, initrd, network, new_vm, one_of, vm};
 use crate::backups::backups_not_found;
 use crate::backups::saved::source_uuid;
 use crate::fields::quoted;
 use crate::levels::COPY_RULES;
-use crate::limits::{NICS_MAX, PLACEMENT_RULES_MAX};
+use crate::limits::{INITRD_BACKUP_SLOT, KERNEL_BACKUP_SLOT, NICS_MAX, PLACEMENT_RULES_MAX};
 use crate::state::{State, spec_of};
 
 /// The authorization target for the backups of VM `uuid`. `asked` is the name or UUID given in the request.
@@ -122,5 +122,30 @@ pub(crate) fn restore_scope<'a>(state: &'a State, restore: &'a RestoreVmBackup) 
             .map(|name| restored_network(state, name)),
     );
     targets.extend(initrd(state, "backup", &saved.initrd));
+    // The VM gets an image with the saved content. Only if the backup lacks it does the name choose one.
+    let disks = source.and_then(|source| source.backup.as_ref());
+    let disks = disks.map_or(&[][..], |backup| &backup.disks);
+    let now = state.vm_with_uuid(uuid).map(spec_of);
+    for (slot, name, now) in [
+        (
+            KERNEL_BACKUP_SLOT,
+            &saved.kernel,
+            now.map_or("", |now| &now.kernel),
+        ),
+        (
+            INITRD_BACKUP_SLOT,
+            &saved.initrd,
+            now.map_or("", |now| &now.initrd),
+        ),
+    ] {
+        if disks.iter().all(|disk| disk.slot != slot) {
+            targets.extend(chosen_image(state, "backup", name, now));
+        }
+    }
     unless_pool(&asked.pool, targets)
+}
+
+/// The scope of inserting the CD that a backup names. The backup lacks its content, and the name may have been reused.
+pub(crate) fn saved_cd_scope<'a>(state: &'a State, name: &str) -> Scope<'a> {
+    Scope::Vms(Vec::from_iter(chosen_image(state, "backup", name, "")))
 }

@@ -1,21 +1,21 @@
-//! The images that teams see and can create volumes from.
+//! The images that teams see and can choose.
 //!
-//! An image has no owner. So teams get the disk images that are published to them. With `Settings.team_images` they get all
+//! An image has no owner. So teams get the images that are published to them. With `Settings.team_images` they get all
 //! others too, except those that were uploaded for one VM, which may hold another team's data.
 
 use std::collections::BTreeMap;
 
-use drover_proto::boot::ISO_KIND;
 use drover_proto::text::with_space_figures;
 use drover_proto::v1::{Image, ListedImage, Role};
 
 use super::permissions::Permissions;
 use super::publications::{is_shown_to, published};
 use crate::hosts::host_name;
+use crate::levels::PUBLISHED_IMAGES;
 use crate::operations::steps::Action;
 use crate::operations::steps::created::NewImage;
 use crate::state::State;
-use crate::storage::images::{is_disk_kind, is_download};
+use crate::storage::images::{is_download, is_hard_disk};
 
 /// Length of the random part in the names that `ctl vm import` gives to its uploads.
 const IMPORT_TAG_CHARS: usize = 12;
@@ -52,11 +52,10 @@ pub fn list_images(state: &State, permissions: &Permissions) -> Vec<ListedImage>
         }
     }
     if !permissions.may(Role::Viewer, None) {
-        // Treat ISO images separately, because teams may always insert them as CDs.
-        let is_disk = |image: &Image| is_disk_kind(image) && image.kind != ISO_KIND;
+        let is_private = |image: &Image| state.feature_level() >= PUBLISHED_IMAGES || is_hard_disk(image);
         files.retain(|(name, digest), file| {
             let publication = published(state, "image", name).filter(|one| one.identity == *digest);
-            let is_closed = !state.settings().team_images && file.image.as_ref().is_some_and(is_disk);
+            let is_closed = !state.settings().team_images && file.image.as_ref().is_some_and(is_private);
             publication.is_some_and(|one| is_shown_to(one, permissions))
                 || !is_closed && is_for_all_teams(state, name)
         });

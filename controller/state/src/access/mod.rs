@@ -23,7 +23,7 @@ mod targets;
 mod teams;
 mod tokens;
 
-pub(crate) use backups::{attachment_scope, backups_of, mapped, restore_scope};
+pub(crate) use backups::{attachment_scope, backups_of, mapped, restore_scope, saved_cd_scope};
 pub use images::list_images;
 pub use lists::{
     join_token_without_secrets, list_audit, list_tokens, list_users, token_without_secrets,

@@ -1,4 +1,4 @@
-//! What administrators have published to teams: VMs to clone, disk images to copy, and networks to connect to.
+//! What administrators have published to teams: VMs to clone, images to copy or boot, and networks to connect to.
 //!
 //! A publication gives no other access to its object. It records the object's identity, so it never applies to another object
 //! of the same name, or to an image whose file was replaced.
@@ -9,6 +9,7 @@ use drover_proto::v1::{ListPublicationsResponse, Publication, Role};
 
 use super::permissions::Permissions;
 use crate::hosts::has_pool;
+use crate::levels::PUBLISHED_IMAGES;
 use crate::limits::POOL_DEFAULT;
 use crate::state::index::VmBy;
 use crate::state::{State, spec_of};
@@ -27,12 +28,13 @@ pub(crate) fn identity_of(state: &State, subject: &str) -> Option<String> {
     }
 }
 
-/// The digest of a disk image, if all copies from which a volume could be created now are known to have the same one.
+/// The digest of an image, if all copies that the hosts have finished reading have the same one.
 fn image_digest<'a>(state: &'a State, name: &str) -> Option<&'a str> {
+    let has_all_kinds = state.feature_level() >= PUBLISHED_IMAGES;
     let hosts = state.hosts().filter(|host| host.is_reachable());
     let mut copies = hosts
         .filter_map(|host| image_on(host, name))
-        .filter(|image| image.disk_bytes > 0);
+        .filter(|image| image.disk_bytes > 0 || has_all_kinds && !image.blake3.is_empty());
     let digest = copies.next()?.blake3.as_str();
     (!digest.is_empty() && copies.all(|image| image.blake3 == digest)).then_some(digest)
 }

@@ -7,7 +7,7 @@ use drover_proto::v1::{CloneVmRequest, PlacementRule, Role, UpdateVmRequest, VmN
 
 use super::saved_volumes::SavedDisks;
 use super::targets::{
-    Target, beyond_teams, cd, disk, groups, groups_of_clone, initrd, migration, moved_volumes, network,
+    Target, beyond_teams, boot_images, disk, groups, groups_of_clone, migration, moved_volumes, network,
     new_vm, of_snapshot, operation, private_image, readers, restored_devices, snapshot, teams, template,
     template_of_team, vm, volume,
 };
@@ -97,8 +97,12 @@ impl Scoped for rpc::CreateVm {
             "spec.nics",
             spec.nics.iter().any(VmNic::has_allowances),
         ));
-        targets.extend(initrd(state, "spec.initrd", &spec.initrd));
-        targets.extend(cd(state, "spec.cdrom", &spec.cdrom));
+        let images = [
+            ("spec.kernel", spec.kernel.as_str()),
+            ("spec.initrd", &spec.initrd),
+            ("spec.cdrom", &spec.cdrom),
+        ];
+        targets.extend(boot_images(state, images, None));
         Scope::Vms(targets)
     }
 }
@@ -112,8 +116,13 @@ impl Scoped for rpc::UpdateVm {
             &request.remove_labels,
             &request.rules,
         );
-        targets.extend(initrd(state, "initrd", request.initrd()));
-        targets.extend(cd(state, "cdrom", request.cdrom()));
+        let images = [
+            ("kernel", request.kernel()),
+            ("initrd", request.initrd()),
+            ("cdrom", request.cdrom()),
+        ];
+        let now = state.vm(&request.vm).and_then(|vm| vm.spec.as_ref());
+        targets.extend(boot_images(state, images, now));
         if request.io_limits.iter().any(|change| change.device.is_empty()) {
             targets.push(beyond_teams(
                 "io_limits",

@@ -14,7 +14,7 @@ use drover_proto::{ApiError, Code};
 use super::images::is_for_all_teams;
 use super::publications::{is_for, published};
 use crate::hosts::host_name;
-use crate::levels::{OPERATIONS, PUBLICATIONS, SAFE_RESTORES};
+use crate::levels::{OPERATIONS, PUBLICATIONS, PUBLISHED_IMAGES, SAFE_RESTORES};
 use crate::operations::operation_not_found;
 use crate::requests::labels::labels_of;
 use crate::scheduling::affinity::group_members;
@@ -195,7 +195,7 @@ pub(super) fn beyond_teams<'a>(field: &str, what: &str) -> Target<'a> {
     one_of(None, denied(field, message))
 }
 
-/// The target for the image of a new volume, unless all teams may use it. A missing image gets the error of a private one.
+/// The target for an image that a request chooses, unless all teams may use it. A missing image gets the error of a private one.
 pub(super) fn private_image<'a>(state: &'a State, field: &str, name: &str) -> Option<Target<'a>> {
     let is_open = state.settings().team_images;
     let exists = || state.hosts().any(|host| image_on(host, name).is_some());
@@ -355,6 +355,37 @@ fn joined_groups<'a>(
         .collect()
 }
 
+/// The target for changing a VM's kernel, initrd or CD from `now` to `name`. A VM keeps its images without a publication.
+pub(super) fn chosen_image<'a>(state: &'a State, field: &str, name: &str, now: &str) -> Option<Target<'a>> {
+    if name == now || state.feature_level() < PUBLISHED_IMAGES {
+        return None;
+    }
+    private_image(state, field, name)
+}
+
+/// The targets for a VM's kernel, initrd and CD, each with its field. `now`: the VM's specification, if it exists.
+pub(super) fn boot_images<'a>(
+    state: &'a State,
+    [kernel, ram_disk, medium]: [(&str, &str); 3],
+    now: Option<&VmSpec>,
+) -> Vec<Target<'a>> {
+    let chosen = |(field, name): (&str, &str), of: fn(&VmSpec) -> &str| {
+        chosen_image(state, field, name, now.map_or("", of))
+    };
+    let targets = [
+        chosen(kernel, |spec| &spec.kernel),
+        match state.feature_level() >= PUBLISHED_IMAGES {
+            true => chosen(ram_disk, |spec| &spec.initrd),
+            false => initrd(state, ram_disk.0, ram_disk.1),
+        },
+        match is_download(medium.1) {
+            true => downloaded_cd(state, medium.0, medium.1),
+            false => chosen(medium, |spec| &spec.cdrom),
+        },
+    ];
+    targets.into_iter().flatten().collect()
+}
+
 /// The target for loading a non-initrd image as an initrd. The guest could read it, and it may be another team's disk.
 pub(super) fn initrd<'a>(state: &'a State, field: &str, name: &str) -> Option<Target<'a>> {
     let mut copies = state.hosts().filter_map(|host| image_on(host, name));
@@ -363,17 +394,13 @@ pub(super) fn initrd<'a>(state: &'a State, field: &str, name: &str) -> Option<Ta
     }
     let message =
         format!("image {name} is not an initrd; loading it as one needs an operator of the whole cluster");
-    Some(one_of(
-        state.vms_with_medium(name).map(labels_of),
-        denied(field, message),
-    ))
+    let users = one_of(state.vms_with_medium(name).map(labels_of), denied(field, message));
+    let publication = published(state, "image", name).filter(|_| state.feature_level() >= PUBLISHED_IMAGES);
+    Some(or_published(users, publication))
 }
 
-/// The authorization target for a CD downloaded for one VM. `None` for imported ISO images, which all teams may use.
-pub(super) fn cd<'a>(state: &'a State, field: &str, name: &str) -> Option<Target<'a>> {
-    if !is_download(name) {
-        return None;
-    }
+/// The authorization target for a CD downloaded for one VM.
+fn downloaded_cd<'a>(state: &'a State, field: &str, name: &str) -> Option<Target<'a>> {
     let has = |snapshot: &&Snapshot| snapshot.spec.as_ref().is_some_and(|spec| spec.cdrom == name);
     let snapshots = state
         .snapshots()
@@ -381,5 +408,10 @@ pub(super) fn cd<'a>(state: &'a State, field: &str, name: &str) -> Option<Target
         .map(|snapshot| labels_of_snapshot(state, snapshot));
     let vms = state.vms_with_medium(name).map(labels_of).chain(snapshots);
     // Allow a download that no VM has inserted yet: its random name protects it.
-    Some(one_of(vms, hidden(Code::ImageNotFound, field, name))).filter(|target| !target.vms.is_empty())
+    let users = Some(one_of(vms, hidden(Code::ImageNotFound, field, name)));
+    let publication = published(state, "image", name).filter(|_| state.feature_level() >= PUBLISHED_IMAGES);
+    Some(or_published(
+        users.filter(|target| !target.vms.is_empty())?,
+        publication,
+    ))
 }

@@ -51,7 +51,7 @@ impl Tx<'_> {
         &RaiseFeatureLevel { level }: &RaiseFeatureLevel,
     ) -> Applied {
         if level > self.state.feature_level {
-            self.state.feature_level = level;
+            let former_level = std::mem::replace(&mut self.state.feature_level, level);
             let reached_ms = self.state.latest_audit_ms();
             self.state.raise_issue_floor(reached_ms, self.now_ms);
             if level >= crate::levels::ISSUE_FLOOR {
@@ -63,6 +63,7 @@ impl Tx<'_> {
             let message = format!("all controllers support feature level {level}, which is now in use");
             self.cluster_event("cluster.feature_level", message);
             self.assign_uuids();
+            self.publish_images_in_use(former_level);
             self.compare_bmcs();
             self.state.inherit_witnesses(level);
         }

@@ -67,6 +67,7 @@ mod pool_reports;
 mod pool_space;
 mod pools;
 mod publications;
+mod publications_in_use;
 mod quarantine;
 mod quotas;
 mod recovery;

@@ -1,6 +1,5 @@
 //! Publishes objects to teams, and withdraws them. `crate::access::publications` says what a publication allows.
 
-use drover_proto::boot::ISO_KIND;
 use drover_proto::levels::Since;
 use drover_proto::v1::{CommandResponse, Image, Publication, PublishRequest, WithdrawPublicationRequest};
 use drover_proto::{ApiError, Code};
@@ -8,11 +7,11 @@ use drover_proto::{ApiError, Code};
 use super::{Applied, Tx, applied};
 use crate::access::{identity_of, publication_for_client, team_labels};
 use crate::fields::{check_count, invalid, listed, quoted};
-use crate::levels::PUBLICATIONS;
+use crate::levels::{PUBLICATIONS, PUBLISHED_IMAGES};
 use crate::limits::{PUBLICATION_TEAMS_MAX, PUBLICATIONS_MAX};
 use crate::requests::labels::check_label;
 use crate::state::State;
-use crate::storage::images::{image_on, is_disk_kind};
+use crate::storage::images::{image_on, is_hard_disk};
 
 impl Tx<'_> {
     pub(super) fn publish(&mut self, asked: &PublishRequest) -> Applied {
@@ -168,9 +167,7 @@ fn publishable(state: &State, subject: &str) -> Result<String, ApiError> {
             format!("image {named} not found; see `ctl image list`"),
         ),
         ("image", _)
-            if copies
-                .iter()
-                .all(|image| !is_disk_kind(image) || image.kind == ISO_KIND) =>
+            if state.feature_level < PUBLISHED_IMAGES && !copies.iter().copied().any(is_hard_disk) =>
         {
             (
                 Code::ImageUnusable,

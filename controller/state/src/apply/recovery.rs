@@ -298,7 +298,7 @@ impl Tx<'_> {
             backup.users.remove(feature_hold::USER);
         }
         // The controllers and their requests belong to the new cluster.
-        backup.feature_level = self.state.feature_level;
+        let former_level = std::mem::replace(&mut backup.feature_level, self.state.feature_level);
         backup.requests = std::mem::take(&mut self.state.requests);
         backup.awaited_controllers = std::mem::take(&mut self.state.awaited_controllers);
         backup.leaving_controllers = std::mem::take(&mut self.state.leaving_controllers);
@@ -358,6 +358,7 @@ impl Tx<'_> {
         *self.state = backup;
         self.merge_revocations(revocations);
         self.assign_uuids();
+        self.publish_images_in_use(former_level);
         self.end_restored_operations();
         self.end_restored_backup_tasks();
         self.end_restored_ceph_removals();

@@ -303,6 +303,7 @@ pub(super) fn forget_identity(spec: &mut VmSpec) {
         nic.addresses.clear();
     }
     spec.cloud_init_instance = 0;
+    cloud::add_omitted_seed(spec);
     if let Some(cloud) = &mut spec.cloud_init {
         cloud.hostname.clear();
         // The network configuration may contain the original's MACs and addresses.

@@ -97,7 +97,10 @@ impl Tx<'_> {
         {
             self.await_earlier_leases(self.state.host_timeout_ms());
         }
+        let has_all_kinds = self.state.feature_level >= crate::levels::PUBLISHED_IMAGES;
         let images = match (self.state.settings.team_images, settings.team_images) {
+            (false, true) if has_all_kinds => "; teams can now use unpublished images",
+            (true, false) if has_all_kinds => "; teams can no longer use unpublished images",
             (false, true) => "; teams can now use disk images",
             (true, false) => "; teams can no longer use disk images",
             _ => "",

@@ -51,6 +51,8 @@ impl Tx<'_> {
         let level = self.state.feature_level();
         let asked = create.spec.as_ref().map(|spec| boot::new_spec(level, spec));
         let mut spec = validate::vm_spec(level, asked.transpose()?.as_ref())?;
+        // Decided here and not by the leader, because the first start changes the answer and a retry must be the same command.
+        cloud::omit_seed_of_used_disk(self.state, &mut spec);
         let name = spec.name.clone();
         self.check_new_name("spec.name", &name)?;
         self.check_selectors_kept("spec.labels", &[], &spec.labels)?;

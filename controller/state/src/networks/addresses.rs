@@ -5,6 +5,7 @@
 //! differ, and a VM that is created again keeps its MAC. If it is in use, the next free one is taken. An IP address is
 //! the first free one in the network's range, and never that of a host or controller, a floating address, or
 //! one that a NIC has declared. A declared block that covers the whole subnet, as that of a router, reserves nothing.
+//! An address that a firewall rule names carries rights, so a NIC gets it only on request.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
@@ -15,7 +16,7 @@ use drover_proto::v1::{Host, Network, NetworkKind, Vm, VmNic, VmSpec};
 use drover_proto::{ApiError, Code, text};
 
 use crate::fields::{check_size, invalid, name, normalize_list, quoted};
-use crate::levels::{ADDRESS_CHANGES, NETWORK_OPTIONS, NETWORKS};
+use crate::levels::{ADDRESS_CHANGES, NAMED_ADDRESSES, NETWORK_OPTIONS, NETWORKS};
 use crate::limits::{NICS_MAX, SUBNET_PREFIXES};
 use crate::state::digest::digest;
 use crate::state::index::{By, VmBy};
@@ -162,6 +163,21 @@ impl AddressPool {
             .copied()
     }
 
+    /// The addresses of `block` in the subnet, unless it has the whole range.
+    fn singled_out_by(&self, block: Cidr) -> Option<Range> {
+        let range = Range::parse(&block.to_string())?.within(self.subnet)?;
+        (!range.covers(self.range)).then_some(range)
+    }
+
+    /// Whether each address that the pool assigns is in one of the ranges.
+    fn is_covered_by<'a>(&'a self, ranges: impl Iterator<Item = &'a Range>) -> bool {
+        let rest = Self {
+            excluded: ranges.chain(&self.excluded).copied().collect(),
+            ..*self
+        };
+        rest.first_free(|_| false).is_none()
+    }
+
     /// The first address that is neither excluded nor `is_taken`.
     fn first_free(&self, is_taken: impl Fn(Ipv4Addr) -> bool) -> Option<Ipv4Addr> {
         let mut address = self.range.first;
@@ -248,13 +264,27 @@ fn reserved_by_others(state: &State, network: &Network, vm: &str) -> Vec<Range> 
     nics.flat_map(|nic| reserved_by(nic, network)).collect()
 }
 
-/// The pool addresses that firewall rules single out. A team's VM with such an address would gain its access.
-fn named_by_rules(state: &State, pool: &AddressPool) -> Vec<Range> {
+/// The pool addresses that firewall rules single out. A VM with such an address would gain its access.
+fn named_by_rules(state: &State, pool: &AddressPool, is_team: bool) -> Vec<Range> {
+    if !is_team && state.feature_level < NAMED_ADDRESSES {
+        return Vec::new();
+    }
     let blocks = state.firewall_policies.peer_blocks().iter();
-    blocks
-        .filter_map(|block| Range::parse(&block.to_string())?.within(pool.subnet))
-        .filter(|range| !range.covers(pool.range))
-        .collect()
+    let mut named: Vec<Range> = blocks.filter_map(|block| pool.singled_out_by(*block)).collect();
+    if !is_team && pool.is_covered_by(named.iter().filter(|range| range.first != range.last)) {
+        // Rules divide the whole network into blocks, so avoiding those would leave no address.
+        named.retain(|range| range.first == range.last);
+    }
+    named
+}
+
+/// Whether a rule with the peer `block` gives the NIC's address rights that other addresses of its network lack.
+pub(crate) fn is_singled_out(state: &State, nic: &VmNic, block: Cidr) -> bool {
+    let pool = state.network(&nic.network).and_then(AddressPool::new);
+    let range = pool.and_then(|pool| pool.singled_out_by(block));
+    range
+        .zip(Range::parse(&nic.ip))
+        .is_some_and(|(range, own)| range.covers(own))
 }
 
 /// Whether the address is assigned to a NIC in the network, or reserved by one.
@@ -418,7 +448,8 @@ fn mac_text(mac: [u8; 6]) -> String {
     mac.map(|byte| format!("{byte:02x}")).join(":")
 }
 
-/// Assigns the missing MACs and IP addresses of a VM's NICs. A team gets no address that a firewall rule names.
+/// Assigns the missing MACs and IP addresses of a VM's NICs. Only an operator of the whole cluster gets an address
+/// that a firewall rule names, and only by asking for it.
 ///
 /// # Errors
 /// `network_not_found`; `invalid_argument` for an address outside the network; `address_in_use` for one that another
@@ -475,8 +506,7 @@ pub(crate) fn assign_addresses_from(
         check_declared(state, &vm, nic, network, &taken[&nic.network])?;
         let reserved = reserved_by_others(state, network, &vm);
         let mut pool = AddressPool::new(network);
-        let named =
-            (pool.as_ref().filter(|_| is_team)).map_or_else(Vec::new, |pool| named_by_rules(state, pool));
+        let named = (pool.as_ref()).map_or_else(Vec::new, |pool| named_by_rules(state, pool, is_team));
         let gateway = network.gateway.parse().ok();
         if let Ok(ip) = nic.ip.parse::<Ipv4Addr>() {
             let within = pool.as_ref().is_some_and(|pool| pool.subnet.contains(ip));
@@ -498,7 +528,7 @@ pub(crate) fn assign_addresses_from(
             if is_reserved || is_taken(&network.name, ip) || !ips.insert((&network.name, ip)) {
                 return Err(address_in_use(state, &vm, network, ip, of_snapshot));
             }
-            if !is_kept && named.iter().any(|range| range.contains(ip.to_bits())) {
+            if is_team && !is_kept && named.iter().any(|range| range.contains(ip.to_bits())) {
                 let remedy = if of_snapshot {
                     "restore a clone with `--new-addresses`"
                 } else {
@@ -540,10 +570,7 @@ pub(crate) fn assign_addresses_from(
         let free =
             pool.first_free(|ip| is_taken(network, ip) || ips.contains(&(network, ip)) || is_machine(ip));
         if free.is_none() && is_restricted {
-            let message = format!(
-                "network {network} has no free address outside those that firewall rules name; ask an operator of the whole cluster to assign one"
-            );
-            return Err(ApiError::new(Code::Denied, message).field("spec.nics.network"));
+            return Err(only_named_addresses(network, is_team));
         }
         let Some(ip) = free else {
             let message = format!(
@@ -555,6 +582,19 @@ pub(crate) fn assign_addresses_from(
         nic.ip = ip.to_string();
     }
     Ok(())
+}
+
+fn only_named_addresses(network: &str, is_team: bool) -> ApiError {
+    let (code, remedy) = match is_team {
+        true => (Code::Denied, "ask an operator of the whole cluster to assign one"),
+        false => (
+            Code::AddressInUse,
+            "specify the NIC's address, remove it from the rules (`ctl firewall list`), or extend the range (`ctl network set`)",
+        ),
+    };
+    let message =
+        format!("network {network} has no free address outside those that firewall rules name; {remedy}");
+    ApiError::new(code, message).field("spec.nics.network")
 }
 
 /// The VM other than `vm` that has this MAC.

@@ -41,6 +41,7 @@ pub(super) fn find(change: Change<'_>, found: &mut Found) {
     rules::find_name_queries(change, &mut shifts);
     peers::find(change, &vms, &mut shifts);
     shifts.report(found);
+    addresses::find_left_in_rules(change, found);
     find_idle_policies(change, &policies, &vms, found);
     find_impostors(change, &policies, &vms, found);
 }

@@ -70,6 +70,11 @@ pub fn is_disk_kind(image: &Image) -> bool {
     DISKS.contains(&kind) || FOREIGN_DISKS.contains(&kind) || kind == ISO_KIND || is_compressed(image)
 }
 
+/// Whether the image is of a kind that holds a disk, and not a CD.
+pub(crate) fn is_hard_disk(image: &Image) -> bool {
+    is_disk_kind(image) && image.kind != ISO_KIND
+}
+
 pub(crate) fn image_of<'a>(host: &'a Host, name: &str) -> Option<&'a Image> {
     host.spec.as_ref()?.images.iter().find(|image| image.name == name)
 }

@@ -149,11 +149,30 @@ fn check_space(state: &State, more_bytes: usize, field: &str) -> Result<(), ApiE
     Err(ApiError::typed(Code::InvalidArgument, message).field(field))
 }
 
+/// Omits the default seed disk of a new VM whose boot disk has been used. The VM's instance id would make cloud-init set the
+/// guest up again, with new SSH host keys.
+pub(crate) fn omit_seed_of_used_disk(state: &State, spec: &mut VmSpec) {
+    let volume = spec.boot_disk().and_then(|disk| state.volume(&disk.volume));
+    let is_used = volume.is_some_and(|volume| volume.initialized);
+    spec.seed_only_if_new &= is_used && spec.cloud_init == Some(CloudInit::default());
+    if spec.seed_only_if_new {
+        spec.cloud_init = None;
+    }
+}
+
+/// Gives a clone the seed disk that was omitted from its original, so that the guest gets its own identity.
+pub(crate) fn add_omitted_seed(spec: &mut VmSpec) {
+    if std::mem::take(&mut spec.seed_only_if_new) {
+        spec.cloud_init.get_or_insert_default();
+    }
+}
+
 /// Changes the cloud-init options, after removing all of them if `clear` is set.
 ///
 /// cloud-init applies the hostname at every boot, but the other options only once per instance id. So only a change of
 /// those options gives the guest a new id, which also makes cloud-init replace its SSH host keys.
 pub(crate) fn change(spec: &mut VmSpec, clear: bool, asked: Option<&CloudInitChange>) {
+    spec.seed_only_if_new &= !clear && asked.is_none();
     let kept = spec.cloud_init.clone().filter(|_| !clear);
     let cloud = match asked {
         Some(asked) => Some(changed_options(kept.unwrap_or_default(), asked)),

@@ -98,6 +98,7 @@ table! { VmSpec:
     disks               Saved    Saved    Saved    Saved    Saved    Saved;
     nics                Saved    Saved    Saved    Saved    Saved    Saved;
     cloud_init          Saved    Saved    Saved    Saved    Saved    Derived;
+    seed_only_if_new    Saved    Saved    Saved    Saved    Saved    Current;
     labels              Current  Current  Current  Derived  Derived  Saved    "labels";
     note                Current  Current  Current  Empty    Empty    Current;
     host                Current  Current  Current  Empty    Derived  Saved    "pinned host";

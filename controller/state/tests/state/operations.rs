@@ -607,6 +607,12 @@ fn set_team(c: &mut Cluster, vm: &str, label: &str) {
 pub fn with_team() -> (Cluster, String) {
     let mut c = cluster();
     set_team(&mut c, "vm1", "team=web");
+    let token = create_team_token(&mut c);
+    (c, token)
+}
+
+/// Creates the user ada, and returns the ID of a token that restricts her to team=web.
+pub fn create_team_token(c: &mut Cluster) -> String {
     c.ok(create_ada());
     let token = Token {
         user: "ada".into(),
@@ -618,7 +624,7 @@ pub fn with_team() -> (Cluster, String) {
         token: Some(token),
         ..CreateToken::default()
     }));
-    (c, created.token.unwrap().id)
+    created.token.unwrap().id
 }
 
 pub fn by_ada(c: &mut Cluster, token: &str, kind: Kind) -> Result<CommandResponse, ApiError> {

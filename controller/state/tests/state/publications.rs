@@ -99,6 +99,7 @@ fn in_office() -> Kind {
 #[test]
 fn a_team_uses_an_object_exactly_while_it_is_published_to_it() {
     let (mut c, token) = cluster();
+    c.ok(publish("image/probe", &[]));
     for (subject, request, refusal) in [
         ("vm/base", clone_vm("base", "shop"), Code::VmNotFound),
         ("image/debian", from_image(), Code::Denied),
@@ -123,7 +124,9 @@ fn a_team_uses_an_object_exactly_while_it_is_published_to_it() {
                 (!is_published).then_some(refusal),
                 "{subject}"
             );
-            assert_eq!(listed(&c.state, "team=web") == [subject], is_published);
+            let mut others = listed(&c.state, "team=web");
+            others.retain(|other| other != "image/probe");
+            assert_eq!(others == [subject], is_published);
         }
     }
 }
@@ -330,7 +333,7 @@ fn invalid_publications_are_refused() {
         (publish("volume/spare", &[]), Code::InvalidArgument),
         (publish("vm/none", &[]), Code::VmNotFound),
         (publish("image/none", &[]), Code::ImageNotFound),
-        (publish("image/probe", &[]), Code::ImageUnusable),
+        (publish("image/initramfs", &[]), Code::ImageUnusable),
         (publish("vm/base", &["web"]), Code::InvalidArgument),
         (
             Kind::Publish(message!(PublishRequest, subject: "vm/base")),

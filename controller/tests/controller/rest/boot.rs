@@ -28,6 +28,9 @@ async fn scoped_operator_creates_a_uefi_vm_and_changes_cd_and_boot_order() {
         kind: "iso".into(),
         ..v1::Image::default()
     });
+    for (number, image) in spec.images.iter_mut().enumerate() {
+        image.blake3 = format!("{number:064x}");
+    }
     keep_up(&cluster, 0, "host1", spec).await;
     let admin = Http::with_role(&cluster, 0, Role::Admin).await;
     assert_eq!(
@@ -48,6 +51,11 @@ async fn scoped_operator_creates_a_uefi_vm_and_changes_cd_and_boot_order() {
     };
 
     let new = json!({"name": "web", "memory_mib": 128, "labels": ["team=web"], "boot": "uefi", "cdrom": "setup.iso"});
+    assert_eq!(ada.post("/vms", new.clone()).await.refusal(403).0, "denied");
+    for image in ["probe", "setup.iso"] {
+        let publication = json!({"kind": "image", "name": image, "teams": ["team=web"]});
+        admin.post("/publications", publication).await.done();
+    }
     assert_eq!(
         boot(ada.post("/vms", new).await.done()),
         json!(["uefi", ["disk", "cdrom"], null, "setup.iso", "web-efivars", []])

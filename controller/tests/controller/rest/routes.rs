@@ -429,7 +429,7 @@ async fn vms(program: &mut Program, cluster: &Cluster, at: usize) {
 
 /// Calls the routes for network options. Leaves the stopped VM db1 for [`firewall`].
 async fn network_options(program: &mut Program) {
-    let new = json!({"name": "lan", "kind": "bridge", "nat": true, "subnet": "10.2.0.0/24", "isolate": true});
+    let new = json!({"name": "lan", "kind": "bridge", "nat": true, "subnet": "10.2.0.0/24"});
     assert_eq!(program.done("POST /networks", &[], new).await["isolate"], true);
     for address in [json!("192.0.2.50"), Value::Null] {
         let change = json!({"floating_address": address});

@@ -207,3 +207,20 @@ async fn port_forward_cannot_use_a_controller_port() {
         .unwrap_err();
     assert!(fault.message.contains("used by the controllers"), "{fault}");
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_new_nat_network_is_isolated_unless_the_request_declines() {
+    let t = Teams::start().await;
+    for (name, nat, isolate, no_isolate, expected) in [
+        ("default", true, false, false, Ok(true)),
+        ("open", true, false, true, Ok(false)),
+        ("bridged", false, false, false, Ok(false)),
+        ("both", true, true, true, Err(Code::InvalidArgument)),
+    ] {
+        let network = message!(Network { name, nat, isolate });
+        let request = message!(CreateNetworkRequest { network, no_isolate });
+        let created = super::call::<rpc::CreateNetwork>(&t.admin, None, request).await;
+        let result = created.map(|network| network.isolate).map_err(|fault| fault.code);
+        assert_eq!(result, expected, "{name}");
+    }
+}

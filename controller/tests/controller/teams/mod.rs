@@ -163,6 +163,9 @@ impl Teams {
             teams.add_host(number).await;
         }
         teams.settle(|state| state.host_count() == 4).await;
+        for image in ["probe", "initrd", "setup.iso"] {
+            teams.publish_image(image).await;
+        }
         teams.add_volume("tools").await;
         for name in ["lan", "web-net", "rival-net"] {
             let network = message!(Network { name });
@@ -201,7 +204,19 @@ impl Teams {
         ];
         spec.images
             .extend(images.map(|(name, kind)| message!(Image { name, kind })));
+        for (number, image) in spec.images.iter_mut().enumerate() {
+            image.blake3 = format!("{number:064x}");
+        }
         self.hosts.push(host);
+    }
+
+    async fn publish_image(&self, name: &str) {
+        let subject = format!("image/{name}");
+        self.admin::<rpc::Publish>(message!(PublishRequest {
+            subject,
+            all_teams: true
+        }))
+        .await;
     }
 
     async fn add_volume(&self, name: &str) {

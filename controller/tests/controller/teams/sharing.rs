@@ -299,7 +299,7 @@ async fn team_cannot_load_disk_images_or_others_downloads_into_a_guest() {
             vm: "web-2",
             kernel: image.to_owned()
         });
-        assert_eq!(t.refused::<rpc::UpdateVm>(kernel).await, Code::ImageInvalid);
+        assert_eq!(t.refused::<rpc::UpdateVm>(kernel).await, Code::Denied);
         assert_eq!(
             t.ada::<rpc::UpdateVm>(insert("web-2", image))
                 .await
@@ -320,9 +320,10 @@ async fn team_cannot_load_disk_images_or_others_downloads_into_a_guest() {
         .await
         .unwrap();
     t.create(with_initrd("web-3", "db.raw.xz")).await;
-    t.ada::<rpc::CreateVm>(new(with_initrd("web-4", "db.raw.xz")))
-        .await
-        .expect("one of its VMs has it");
+    let another = new(with_initrd("web-4", "db.raw.xz"));
+    assert_eq!(t.refused::<rpc::CreateVm>(another.clone()).await, Code::Denied);
+    t.publish_image("db.raw.xz").await;
+    t.ada::<rpc::CreateVm>(another).await.unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread")]

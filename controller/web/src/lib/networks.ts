@@ -31,7 +31,7 @@ export function networkOf(form: NetworkForm): NewNetwork {
     form;
   return {
     name,
-    ...(kind === "nat" && { nat: true, ...(form.isolate && { isolate: true }) }),
+    ...(kind === "nat" && { nat: true, isolate: form.isolate }),
     ...(kind === "nat" && preferred_gateway_host !== "" && { preferred_gateway_host }),
     ...(kind === "vlan" && { trunk, vlan: Number(form.vlan) }),
     ...(kind === "vxlan" && { kind, vni: Number(form.vni) }),
@@ -74,5 +74,5 @@ export function suggestedNetworks(
   if (existing.some(({ nat }) => nat) || hosts.every(({ vxlan }) => vxlan === null)) return suggested;
   let number = 0;
   while (taken.has(`nat${number}`) || bridges.has(`nat${number}`)) number += 1;
-  return [...suggested, { name: `nat${number}`, nat: true, ...(canIsolate(hosts) && { isolate: true }) }];
+  return [...suggested, { name: `nat${number}`, nat: true, isolate: canIsolate(hosts) }];
 }

@@ -27,7 +27,9 @@ test("booting a kernel or an existing volume creates no volume", () => {
   const byKernel = { ...EMPTY_VM, boot: "kernel", kernel: "probe", cmdline: "own=4M", volume: "x" } as const;
   expect(volumeOf(byKernel, null)).toBeNull();
   expect(vmOf(byKernel)).toMatchObject({ kernel: "probe", cmdline: "own=4M", disks: [] });
-  expect(vmOf({ ...EMPTY_VM, boot: "volume", volume: "data" })).toMatchObject({
+  const byVolume = { ...EMPTY_VM, boot: "volume", volume: "data" } as const;
+  expect(vmOf(byVolume)).not.toHaveProperty("no_cloud_init");
+  expect(vmOf({ ...byVolume, isConfigured: true })).toMatchObject({
     disks: [{ volume: "data" }],
     no_cloud_init: true,
   });

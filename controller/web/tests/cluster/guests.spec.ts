@@ -133,6 +133,7 @@ test("a viewer sees a VM, and can neither stop it nor use its console", async ({
 test("a label-scoped operator creates a VM and sees no others", async ({ page, context }) => {
   await logIn(page, "/");
   await call(page, "POST /users", { name: "otto", password, roles: [{ role: "operator", vms: "team=web" }] });
+  await call(page, "POST /publications", { kind: "image", name: "probe", teams: ["team=web"] });
   await context.clearCookies();
   await logIn(page, "/", "otto");
   await createVm(page, "blog");

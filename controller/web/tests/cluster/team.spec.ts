@@ -39,7 +39,7 @@ test("a new team is told that nothing is published to it", async ({ page, browse
   await admin.close();
 
   await openForm(page, "first");
-  await expect(page.getByText("No disk image is published to your team")).toBeVisible();
+  await expect(page.getByText("No disk image or ISO is published to your team")).toBeVisible();
   await expect(page.getByText("No network is published to your team")).toBeVisible();
 });
 

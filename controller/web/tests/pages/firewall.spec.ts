@@ -23,14 +23,14 @@ test("a viewer sees a VM's policy and dropped packets, but cannot edit", async (
 
 for (const [agent, firewall, isolate] of [
   ["a current", "the kernel does not track bridged connections", true],
-  ["an old", null, undefined],
+  ["an old", null, false],
 ] as const) {
   test(`with ${agent} agent, a new NAT network is ${isolate ? "isolated" : "open"}`, async ({ page }) => {
     await serve(page, admin, { "/hosts": { items: [host("host1", { firewall })], next_page: null } });
     const bodies = await bodiesOf(page, "POST /networks");
     await page.goto("/networks");
     await click(page, "New network");
-    await expect(page.getByLabel("Isolate")).toBeChecked({ checked: isolate ?? false });
+    await expect(page.getByLabel("Isolate")).toBeChecked({ checked: isolate });
     await page.getByLabel("Name").fill("nat0");
     await submit(page, "Create");
     expect(bodies.map((body) => body.isolate)).toEqual([isolate]);

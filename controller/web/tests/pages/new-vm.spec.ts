@@ -255,7 +255,9 @@ test("a team without images is told who can publish one, and gets a pool if it n
   };
   await serveForm(page, answers, { ...admin, roles: [{ role: "operator", vms: "team=web" }] });
   await page.goto("/add/vm");
-  await expect(page.getByText(/No disk image is published to your team.*ask an administrator/)).toBeVisible();
+  await expect(
+    page.getByText(/No disk image or ISO is published to your team.*ask an administrator/),
+  ).toBeVisible();
   await expect(page.getByText("No network is published to your team")).toBeVisible();
   await expect(page.getByLabel("Pool")).toHaveValue("fast");
 });

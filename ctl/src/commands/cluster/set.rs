@@ -55,7 +55,7 @@ pub struct SetArgs {
     /// Delay between the starts of VMs of different priorities after a power cut or a cluster shutdown, 0 to 1h
     #[arg(long, value_parser = parse_delay, value_name = "DURATION")]
     start_delay: Option<Duration>,
-    /// on: teams can create volumes from disk images, and so read these; off: only cluster-wide operators can
+    /// on: teams can use and so read all images; off: only those that are published to them
     #[arg(long, value_enum, hide_possible_values = true, value_name = "MODE")]
     team_images: Option<Switch>,
     /// hold: keep the current level, so that an upgrade can be rolled back; auto: raise it when all controllers support

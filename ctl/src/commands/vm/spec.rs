@@ -347,11 +347,17 @@ pub async fn create(session: &Session, args: CreateArgs) -> Result<()> {
     })?;
     boot::check_known(session, request.spec.as_ref()).await?;
     let seed = request.spec.as_ref().and_then(|spec| spec.cloud_init.as_ref());
+    let asks_for_seed = seed.is_some();
     let lacks_login = seed.is_some_and(|seed| seed.ssh_keys.is_empty() && seed.user_data.is_empty());
     let created = session.client.ask::<rpc::CreateVm>(request).await?;
     crate::commands::volume_move::warn_if_no_failover(session, &created).await;
+    let is_configured = asks_for_seed && created.spec.iter().all(|spec| spec.cloud_init.is_none());
     let mut view = VmView::from(created);
-    if lacks_login {
+    if is_configured {
+        session.out.note(&format!(
+            "The boot disk has been used, so {name} has no seed disk; to let cloud-init set the guest up again, run `ctl vm set {name} --hostname {name}` while the VM is stopped"
+        ));
+    } else if lacks_login {
         session.out.note(&format!(
             "Nobody can log in to a cloud image without --ssh-key or --user-data; add one with `ctl vm set {name}` while the VM is stopped"
         ));

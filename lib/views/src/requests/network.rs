@@ -10,7 +10,7 @@ use crate::{NetworkKind, PortProtocol};
 /// A new network.
 #[derive(Debug, Default, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields, default)]
-#[schema(example = json!({"name": "lan", "nat": true, "isolate": true}))]
+#[schema(example = json!({"name": "lan", "nat": true}))]
 pub struct NewNetwork {
     /// Name of the network: 1 to 63 lower-case letters, digits and inner hyphens.
     #[schema(required = true)]
@@ -48,8 +48,8 @@ pub struct NewNetwork {
     pub allow_dhcp_server: bool,
     /// Let VMs reach external networks through NAT on one of the hosts, and get their addresses by DHCP.
     pub nat: bool,
-    /// Keep VMs away from private addresses, hosts, controllers and storage. Requires `nat`.
-    pub isolate: bool,
+    /// Keep VMs away from private addresses, hosts, controllers and storage. Requires `nat`. Default: true with `nat`.
+    pub isolate: Option<bool>,
     /// Addresses and CIDRs that VMs reach despite `isolate`.
     pub reachable: Vec<String>,
     /// Unused IPv4 address in the hosts' LAN, which the gateway host holds for the port forwards. Requires `nat`.
@@ -87,6 +87,8 @@ impl From<NewNetwork> for v1::CreateNetworkRequest {
             None if nat => NetworkKind::Vxlan,
             None => NetworkKind::Bridge,
         };
+        // Both choices are explicit, because a cluster below feature level 5 has no default.
+        let isolate = isolate.unwrap_or(nat);
         let network = v1::Network {
             name,
             side_effects: Vec::new(),
@@ -125,6 +127,7 @@ impl From<NewNetwork> for v1::CreateNetworkRequest {
         Self {
             request_id: String::new(),
             network: Some(network),
+            no_isolate: nat && !isolate,
         }
     }
 }

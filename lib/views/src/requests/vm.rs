@@ -83,7 +83,7 @@ pub struct NewVm {
     /// Add a port for qemu-guest-agent. Default: true. Below feature level 3 the VM gets none.
     pub guest_agent: Option<bool>,
     /// Configuration for cloud-init. If absent, a VM without a kernel and without a CD gets a seed disk with its name
-    /// and addresses.
+    /// and addresses, unless a VM has already run with its boot disk.
     pub cloud_init: Option<NewCloudInit>,
     /// Create no seed disk for cloud-init, for a guest that is already configured. Cannot be combined with
     /// `cloud_init`.
@@ -191,6 +191,7 @@ impl TryFrom<NewVm> for v1::CreateVmRequest {
             virtio_console,
             vsock,
             guest_agent: guest_agent.unwrap_or(true),
+            seed_only_if_new: cloud_init.is_none() && default_seed.is_some(),
             cloud_init: cloud_init.or(default_seed).map(v1::CloudInit::from),
             // Set by the cluster.
             devices_revision: 0,
@@ -345,6 +346,7 @@ mod tests {
             assert_eq!(spec.balloon(), v1::Balloon::On);
             assert!(spec.guest_agent);
             assert_eq!(spec.cloud_init.is_some(), has_seed);
+            assert_eq!(spec.seed_only_if_new, has_seed);
         }
     }
 

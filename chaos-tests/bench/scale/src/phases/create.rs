@@ -54,6 +54,7 @@ pub async fn create(bench: &mut Bench) -> Result<()> {
         let request = CreateNetworkRequest {
             request_id: users.request_id(),
             network: Some(specs::network(number)),
+            no_isolate: false,
         };
         users.call(request, Client::create_network)
     };

@@ -8,15 +8,15 @@ mod images;
 use std::collections::BTreeMap;
 
 use drover_proto::v1::{
-    BackupTask, CommandResponse, CreateNetwork, Reason, RestoreVmBackup, RestoreVmBackupRequest, StopVm, Vm,
-    VmDisk, VmNic, VmSpec, VmState, Volume,
+    BackupTask, CommandResponse, CreateNetwork, Reason, RestoreVmBackup, RestoreVmBackupRequest, Role,
+    StopVm, Vm, VmDisk, VmNic, VmSpec, VmState, Volume,
 };
 use drover_proto::{ApiError, Code, text};
 
 use self::apart::keep_apart;
 use self::excluded::keep_excluded;
 use self::images::{images_to_read, name_images};
-use crate::access::{SavedDisks, mapped};
+use crate::access::{SavedDisks, mapped, saved_cd_scope};
 use crate::apply::boot::new_variables_name;
 use crate::apply::kept_data::volumes_out_of_reach;
 use crate::apply::restore_specs::forget_identity;
@@ -525,11 +525,16 @@ impl Tx<'_> {
         Ok(spec)
     }
 
-    /// Backups contain no CD. Ejects a missing CD image, and a downloaded image, which may now belong to another team.
+    /// Backups contain no CD. Ejects a missing CD image, a downloaded image, which may now belong to another team, and one
+    /// that the caller may not choose.
     fn settle_cd(&self, now: Option<&Vm>, spec: &mut VmSpec) {
+        let scope = || saved_cd_scope(self.state, &spec.cdrom);
+        let is_denied = (self.principal.as_ref())
+            .is_some_and(|caller| caller.check(self.state, "", Role::Operator, scope).is_err());
         if let Some(now) = now.map(spec_of).filter(|now| now.cdrom == spec.cdrom) {
             spec.cdrom_url.clone_from(&now.cdrom_url);
-        } else if is_download(&spec.cdrom)
+        } else if is_denied
+            || is_download(&spec.cdrom)
             || boot::check_insertable(self.state, "", &spec.cdrom, None).is_err()
         {
             spec.cdrom.clear();

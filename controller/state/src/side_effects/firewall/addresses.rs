@@ -1,14 +1,21 @@
-//! Decides from indexes whether the addresses of a changed VM can let a team pose as a peer.
+//! Decides from indexes whether the addresses of a changed VM can let a team pose as a peer, and finds the rules that
+//! name the address of a deleted VM.
 
 use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr};
 
 use drover_proto::firewall::Cidr;
-use drover_proto::v1::Vm;
+use drover_proto::text;
+use drover_proto::text::Text;
+use drover_proto::v1::{SideEffectKind, Vm};
 
+use crate::fields::listed;
 use crate::firewall::groups::plugged_nics;
 use crate::firewall::impostors::Teams;
-use crate::side_effects::Change;
+use crate::levels::NAMED_ADDRESSES;
+use crate::networks::addresses::is_singled_out;
+use crate::side_effects::{Change, Found, vm_subject};
+use crate::state::firewall_policies::peers_in;
 use crate::state::index::VmBy;
 use crate::state::{State, spec_of};
 
@@ -39,6 +46,34 @@ pub(super) fn may_admit_impostor(change: Change<'_>, teams: &Teams<'_>, old: Opt
         || (had.difference(&kept).chain(has.difference(&kept)))
             .any(|&(network, address)| is_declared(after, network, address))
         || has.difference(&kept).any(is_first_in_block)
+}
+
+/// Reports the policies that still name an address of a VM that a user has deleted.
+pub(super) fn find_left_in_rules(change: Change<'_>, found: &mut Found) {
+    let state = change.after;
+    if change.command.is_none() || state.feature_level < NAMED_ADDRESSES {
+        return;
+    }
+    let deleted = change
+        .vm_versions()
+        .filter_map(|(old, new)| old.filter(|old| !old.deleting && new.is_none_or(|new| new.deleting)));
+    let (mut subjects, mut policies) = (Vec::new(), BTreeSet::new());
+    for vm in deleted {
+        let names_vm = |block: Cidr| plugged_nics(vm).any(|nic| is_singled_out(state, nic, block));
+        for policy in state.firewall_policies.values() {
+            let mut peers = peers_in([&policy.inbound, &policy.outbound]);
+            if peers.any(|peer| peer.parse::<Cidr>().is_ok_and(names_vm)) {
+                subjects.push(vm_subject(vm));
+                policies.insert(policy.name.clone());
+            }
+        }
+    }
+    let message = text![
+        "the firewall policy ",
+        Text::by_administrator(&listed(&Vec::from_iter(policies))),
+        " still names an address of the deleted VM; a NIC that asks for that address gets its rights"
+    ];
+    found.add(SideEffectKind::AddressWithdrawn, subjects, message);
 }
 
 /// The VM's assigned addresses, each with its network.

@@ -5,7 +5,6 @@ import { touch, useLive } from "../../api/live";
 import { forbidden } from "../../api/session";
 import { images, networks, publications, stoppedVmsMatching, users } from "../../api/sources";
 import type { Publication } from "../../api/types";
-import { imageNames } from "../../lib/images";
 import { FormDialog } from "../../parts/dialog";
 import { DialogButton } from "../../parts/dialog-button";
 import { Check, Choice, TextField } from "../../parts/field";
@@ -17,13 +16,13 @@ type Kind = Publication["kind"];
 
 const KINDS = [
   ["template", "template"],
-  ["image", "disk image"],
+  ["image", "image"],
   ["network", "network"],
 ] as const;
 
 const HINTS: Record<Kind, string> = {
   template: "The teams can clone the VM, and so read its disks. They do not get its user data and SSH keys",
-  image: "The teams can create volumes from the image, and so read it",
+  image: "The teams can copy the image to volumes, boot it or insert it as a CD, and so read it",
   network: "The teams can connect their VMs to the network",
 };
 
@@ -122,8 +121,8 @@ function ObjectField({ kind, ...field }: { kind: Kind; value: string; onValue: (
     return <TextField label="VM" {...field} options={vms.map(({ name }) => name)} required />;
   if (kind === "network")
     return <NameChoice label="Network" {...field} names={nets.map(({ name }) => name)} />;
-  const disks = files.filter((file) => file.kind !== "iso");
-  return <NameChoice label="Image" {...field} names={imageNames(disks, "disk")} />;
+  const usable = files.filter(({ problem }) => problem === null);
+  return <NameChoice label="Image" {...field} names={usable.map(({ name }) => name)} />;
 }
 
 function WithdrawDialog({ publication, onClose }: { publication: Publication; onClose: () => void }) {

@@ -39,7 +39,7 @@ export function SettingsPanel() {
                 settings.fence_after_ms > 0 ? `after ${settings.fence_after_ms / 1000} s` : "off",
               ],
               ["Start delay", `${settings.start_delay_ms / 1000} s`],
-              ["Disk images for teams", settings.team_images ? "on" : "off"],
+              ["Unpublished images for teams", settings.team_images ? "on" : "off"],
               ["Maximum blackout", `${settings.max_downtime_ms} ms`],
               ["Migration policy", policyInWords({ ...settings.migration_policy, max_downtime_ms: null })],
               ["Feature level", level && `${level.current}${level.held ? " (held)" : ""}`],
@@ -106,7 +106,7 @@ function SettingsDialog({ cluster, onClose }: { cluster: Cluster; onClose: () =>
         <MigrationPolicyFields value={policy} onValue={setPolicy} inherited="default" />
       </Folded>
       <Check checked={teamImages} onValue={setTeamImages}>
-        Let teams create volumes from disk images, and so read these
+        Let teams use, and so read, images that are not published to them
       </Check>
       <Check checked={held} onValue={setHeld}>
         Hold the feature level, so that an upgrade can be rolled back

@@ -62,7 +62,8 @@ export function DiskPanel({ form, image, isScoped }: DiskPanelProps) {
           <>
             <VolumeField {...field("volume")} />
             <Check checked={isConfigured} onValue={field("isConfigured").onValue}>
-              Its system is set up: use cloud-init only if SSH keys or user data are given
+              Its system was set up outside this cluster: use cloud-init only if SSH keys or user data are
+              given
             </Check>
           </>
         )}
@@ -86,8 +87,8 @@ function NoImage({ isScoped, onUpload }: { isScoped: boolean; onUpload: () => vo
   if (isScoped) {
     return (
       <Notice tone="info">
-        No disk image is published to your team, and there is no ISO. Choose a template, or ask an
-        administrator to publish an image under Access.
+        No disk image or ISO is published to your team. Choose a template, or ask an administrator to publish
+        an image under Access.
       </Notice>
     );
   }

@@ -1,0 +1,70 @@
+//! Tests that the default seed disk does not make cloud-init set up a used boot disk again.
+
+use drover_proto::v1::command::Kind;
+use drover_proto::v1::{CloudInit, HostSpec, VmSpec};
+
+use crate::backup_restores::spec;
+use crate::backup_support::halt;
+use crate::common::*;
+use crate::conflict_samples::{able_host, message};
+use crate::operations::{clone_vm, settle};
+use crate::recovery::formed;
+
+/// `disks` begins with the boot disk. `is_default`: the user has not asked for the seed disk.
+fn create_with_seed(name: &str, disks: [&str; 2], is_default: bool) -> Kind {
+    let spec = VmSpec {
+        kernel: String::new(),
+        disks: disks.map(|volume| message!(VmDisk, volume: volume)).into(),
+        cloud_init: Some(CloudInit::default()),
+        seed_only_if_new: is_default,
+        ..vm_spec(name)
+    };
+    Kind::CreateVm(message!(CreateVm, spec: spec))
+}
+
+/// A VM has run with the volumes `used` and `data`, and none with `fresh`.
+fn cluster() -> Cluster {
+    let mut c = formed("prod", 1_000);
+    c.ok(Kind::RegisterHost(HostSpec {
+        supports_firmware: true,
+        firmware: vec!["bios".into(), "uefi".into()],
+        ..able_host("host1")
+    }));
+    for volume in ["used", "data", "fresh"] {
+        c.ok(create_volume(volume, "", 1 << 20));
+    }
+    c.ok(create_with_disks("old", &["used", "data"]));
+    c.run("old", "host1");
+    halt(&mut c, "old");
+    c.ok(delete("old"));
+    c
+}
+
+#[test]
+fn the_default_seed_is_omitted_only_if_the_boot_disk_was_used() {
+    for (boot_disk, is_default, has_seed) in [
+        ("used", true, false),
+        ("used", false, true),
+        ("fresh", true, true),
+    ] {
+        let mut c = cluster();
+        c.ok(create_with_seed("web", [boot_disk, "data"], is_default));
+        assert_eq!(
+            spec(&c, "web").cloud_init.is_some(),
+            has_seed,
+            "{boot_disk} {is_default}"
+        );
+    }
+}
+
+#[test]
+fn a_clone_gets_the_omitted_seed_unless_the_user_has_declined_it() {
+    let mut c = cluster();
+    c.ok(create_with_seed("web", ["used", "data"], true));
+    for (clone, has_seed) in [("first", true), ("second", false)] {
+        c.ok(clone_vm("web", clone));
+        settle(&mut c);
+        assert_eq!(spec(&c, clone).cloud_init.is_some(), has_seed);
+        c.ok(update("web", |change| change.clear_cloud_init = true));
+    }
+}
