@@ -24,6 +24,7 @@ pub(super) fn routes() -> OpenApiRouter<Rest> {
 /// Attach a volume as a disk
 ///
 /// If the VM runs, a volume local to another host is moved first. The response then has an `operation` but not the disk.
+/// For a disk that is `detaching`, the request withdraws the detach.
 #[utoipa::path(post, path = "/vms/{vm}/disks", request_body = NewDisk, responses((status = 200, body = VmView)))]
 async fn attach_disk(call: Call, At(vm): At<String>, Input(disk): Input<NewDisk>) -> Answer<VmView> {
     let request = AttachDiskToVmRequest {

@@ -354,6 +354,9 @@ pub const ADOPTED_REFERENCES: u32 = 5;
 /// The refusal of a VM that lacks its team's label names the label.
 pub const LABEL_HINTS: u32 = 4;
 
+/// Backups include a disk until the guest has released it, and attaching that disk again withdraws its detach.
+pub const PENDING_DETACHES: u32 = 5;
+
 /// The level that a controller needs to apply the command: the highest of its kind, its fields and their values.
 pub fn level_of(kind: &Kind) -> u32 {
     let of_values = match kind {

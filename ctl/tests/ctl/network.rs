@@ -151,9 +151,9 @@ fn a_vm_is_created_with_its_nics_and_shows_them() {
         json["spec"]["nics"],
         json!([
             {"network": "lan", "mac": "52:54:00:00:00:01", "ip": "10.1.0.7", "seen": [], "problem": null, "unplugged": false, "limits": null,
-             "link_down": false, "addresses": [], "macs": [], "vlans": []},
+             "detaching": false, "link_down": false, "addresses": [], "macs": [], "vlans": []},
             {"network": "wide", "mac": null, "ip": null, "seen": [], "problem": null, "unplugged": false, "limits": null,
-             "link_down": false, "addresses": [], "macs": [], "vlans": []},
+             "detaching": false, "link_down": false, "addresses": [], "macs": [], "vlans": []},
         ])
     );
 }

@@ -341,8 +341,8 @@ fn a_vm_is_created_with_its_disks_and_shows_them() {
     assert_eq!(
         json["spec"]["disks"],
         json!([
-            {"volume": "data", "read_only": false, "serial": null, "error": null, "trouble": null, "limits": null, "io_path": null},
-            {"volume": "base", "read_only": true, "serial": null, "error": null, "trouble": null, "limits": null, "io_path": null},
+            {"volume": "data", "read_only": false, "serial": null, "error": null, "trouble": null, "limits": null, "io_path": null, "detaching": false},
+            {"volume": "base", "read_only": true, "serial": null, "error": null, "trouble": null, "limits": null, "io_path": null, "detaching": false},
         ])
     );
 }

@@ -392,6 +392,8 @@ pub struct NicView {
     /// Whether the NIC is disconnected. A clone keeps the NICs of its original in this state until the guest releases
     /// them.
     pub unplugged: bool,
+    /// Whether the guest was asked to release the NIC, and still has it.
+    pub detaching: bool,
     /// Whether the link was set down, as if the cable were pulled.
     pub link_down: bool,
     /// Further IP addresses and CIDRs that the guest may send from.
@@ -413,6 +415,7 @@ impl From<v1::VmNic> for NicView {
             seen: Vec::new(),
             problem: None,
             unplugged: nic.unplugged,
+            detaching: nic.detach_revision > 0,
             link_down: nic.link_down,
             addresses: nic.addresses,
             macs: nic.macs,
@@ -440,6 +443,8 @@ pub struct DiskView {
     pub limits: Option<IoLimitsView>,
     /// How requests reach the storage: `io_uring`, `nbd`, or `threads` with the reason; null if no VMM reports it.
     pub io_path: Option<String>,
+    /// Whether the guest was asked to release the disk, and still has it. Attaching the disk again withdraws the request.
+    pub detaching: bool,
 }
 
 impl From<v1::VmDisk> for DiskView {
@@ -452,6 +457,7 @@ impl From<v1::VmDisk> for DiskView {
             trouble: None,
             limits: IoLimitsView::from_proto(disk.limits),
             io_path: None,
+            detaching: disk.detach_revision > 0,
         }
     }
 }

@@ -59,6 +59,7 @@ impl NicView {
             seen.as_deref(),
             self.link_down.then_some("(link down)"),
             self.unplugged.then_some("(unplugged)"),
+            (self.detaching && !self.unplugged).then_some("(detaching)"),
         ];
         parts.into_iter().flatten().collect::<Vec<_>>().join(" ")
     }
@@ -74,7 +75,12 @@ impl DiskView {
         };
         let mode = if self.read_only { " (read-only)" } else { "" };
         let error = self.error.as_ref().map(|why| format!(" ({why})"));
-        format!("{}{role}{mode}{}", self.volume, error.unwrap_or_default())
+        let detaching = if self.detaching { " (detaching)" } else { "" };
+        format!(
+            "{}{role}{mode}{detaching}{}",
+            self.volume,
+            error.unwrap_or_default()
+        )
     }
 }
 

@@ -1,7 +1,7 @@
 //! The actions that [`super::reconcile`] returns.
 
 use drover_proto::v1::{
-    DetachDiskRequest, DetachNicRequest, Job, MigrationPhase, Network, Reason, Removal,
+    CancelDetachRequest, DetachDiskRequest, DetachNicRequest, Job, MigrationPhase, Network, Reason, Removal,
     ReportSnapshotRequest, SetMemoryRequest, Snapshot, StartOutgoingRequest, VmDesired, VmDevices, VmDisk,
     VmNic, VmState, Volume,
 };
@@ -94,6 +94,15 @@ pub enum Action {
         name: String,
         /// The request for the VMM.
         request: Detach,
+    },
+    /// Withdraw the request to release a device that the specification has again.
+    CancelDetach {
+        /// The VMM.
+        id: VmmId,
+        /// The volume's name or the NIC's MAC.
+        name: String,
+        /// The request for the VMM.
+        request: CancelDetachRequest,
     },
     /// Remove the TAP of a NIC that the VMM no longer has.
     RemoveTap {

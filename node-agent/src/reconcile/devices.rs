@@ -3,6 +3,7 @@
 //! ```text
 //!   in the specification, not in the VMM ─────────► attach        the volume has grown ──► resize
 //!   marked for detach, or not in the specification ► detach  ──► (the guest releases it)
+//!   asked to leave, but no longer marked ────────► cancel the detach
 //!   new memory target ───────────────────────────► set memory
 //!   more vCPUs ──────────────────────────────────► add vCPUs
 //!   new revision of the CD ──────────────────────► set the CD
@@ -22,9 +23,9 @@ use std::path::Path;
 
 use drover_proto::Code;
 use drover_proto::v1::{
-    DetachDiskRequest, DetachNicRequest, MigrationPhase, MovedDisk, Network, Reason, SetMemoryRequest,
-    VmDesired, VmDevice, VmDeviceState, VmDevices, VmDisk, VmNic, VmSpec, VmmDevice, VmmDeviceState,
-    VmmDevices, VmmState, Volume,
+    CancelDetachRequest, DetachDiskRequest, DetachNicRequest, MigrationPhase, MovedDisk, Network, Reason,
+    SetMemoryRequest, VmDesired, VmDevice, VmDeviceState, VmDevices, VmDisk, VmNic, VmSpec, VmmDevice,
+    VmmDeviceState, VmmDevices, VmmState, Volume,
 };
 
 use super::action::{Action, Detach, HotplugDevice, cd_change_name, reason};
@@ -419,6 +420,14 @@ fn step_for_device(
             revision,
             device: desired.hotplug_device()?,
         }),
+        (Some(device), _) if device.state() == VmmDeviceState::Ejecting && desired.is(device) => {
+            let slot = desired.slot;
+            Some(Action::CancelDetach {
+                id,
+                name: desired.name().to_owned(),
+                request: CancelDetachRequest { revision, slot },
+            })
+        }
         (Some(device), DeviceSpec::Disk(_, Some(volume)))
             if is_attached(device) && device.size_bytes < volume.size_bytes =>
         {
@@ -709,6 +718,20 @@ mod tests {
         seed.slot = 3;
         let taken = step(&[], 7, has(7, &[seed]), untouched);
         assert!(matches!(&taken, Some(Action::Detach { .. })), "{taken:?}");
+    }
+
+    #[test]
+    fn withdrawn_detach_is_cancelled_or_the_disk_is_attached_again() {
+        use VmmDeviceState::{Ejecting, Leaving};
+        let next = |devices: &[VmmDevice]| step(&[disk("a", 1)], 9, has(8, devices), untouched);
+        let expected = CancelDetachRequest { revision: 9, slot: 1 };
+        let cancelled = next(&[device("a", 1, Ejecting)]);
+        assert!(
+            matches!(&cancelled, Some(Action::CancelDetach { request, .. }) if *request == expected),
+            "{cancelled:?}"
+        );
+        assert_eq!(next(&[device("a", 1, Leaving)]), None);
+        assert!(matches!(next(&[]), Some(Action::Attach { .. })));
     }
 
     #[test]

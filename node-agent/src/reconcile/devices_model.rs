@@ -29,6 +29,8 @@ enum Step {
     AttachNic(u8),
     AttachDisk(u8),
     Detach(prop::sample::Index),
+    /// A user attaches a disk again whose detach is pending.
+    Withdraw(prop::sample::Index),
     /// The agent runs the next action.
     Act,
     /// The agent is killed during the next action; its request reaches the VMM later or never.
@@ -46,6 +48,7 @@ fn step() -> impl Strategy<Value = Step> {
         3 => (0..3_u8).prop_map(Step::AttachNic),
         2 => (0..3_u8).prop_map(Step::AttachDisk),
         4 => any::<prop::sample::Index>().prop_map(Step::Detach),
+        2 => any::<prop::sample::Index>().prop_map(Step::Withdraw),
         9 => Just(Step::Act),
         3 => Just(Step::DieActing),
         3 => any::<prop::sample::Index>().prop_map(Step::Late),
@@ -58,6 +61,7 @@ fn step() -> impl Strategy<Value = Step> {
 enum Call {
     Attach(u64, VmmDevice),
     Detach(u64, VmmDevice),
+    Cancel(u64, u32),
 }
 
 struct Model {
@@ -65,6 +69,8 @@ struct Model {
     id: VmmId,
     /// The cluster's specification.
     spec: VmSpec,
+    /// The revisions that have withdrawn a detach.
+    withdrawn: Vec<u64>,
     /// The VMM's devices.
     has: VmmDevices,
     /// Requests of killed agents that have not arrived yet.
@@ -92,6 +98,7 @@ impl Model {
             names: Names::new("c", "host1"),
             id: VmmId::start("vm1", 3),
             spec: VmSpec::default(),
+            withdrawn: Vec::new(),
             has: VmmDevices::default(),
             late: Vec::new(),
             held: Vec::new(),
@@ -156,6 +163,17 @@ impl Model {
         }
     }
 
+    fn withdraw(&mut self, index: prop::sample::Index) {
+        let disks = self.spec.disks.iter_mut();
+        let mut pending: Vec<&mut VmDisk> = disks.filter(|disk| disk.detach_revision > 0).collect();
+        if !pending.is_empty() {
+            self.spec.devices_revision += 1;
+            let at = index.index(pending.len());
+            (pending[at].attach_revision, pending[at].detach_revision) = (self.spec.devices_revision, 0);
+            self.withdrawn.push(self.spec.devices_revision);
+        }
+    }
+
     fn act(&self) -> Option<Action> {
         let status = VmmStatus {
             state: VmmState::Running,
@@ -216,6 +234,7 @@ impl Model {
                 };
                 Some(Call::Detach(revision, device))
             }
+            Action::CancelDetach { request, .. } => Some(Call::Cancel(request.revision, request.slot)),
             Action::RemoveTap { tap, .. } => {
                 self.held.retain(|nic| nic.tap != tap);
                 None
@@ -257,13 +276,23 @@ impl Model {
 
     /// Applies a request as the VMM's machine/hotplug.rs does.
     fn take(&mut self, call: &Call) {
-        let (Call::Attach(revision, device) | Call::Detach(revision, device)) = call;
+        let (Call::Attach(revision, _) | Call::Detach(revision, _) | Call::Cancel(revision, _)) = call;
         if *revision < self.has.revision {
             return;
         }
         let devices = &mut self.has.devices;
         match call {
-            Call::Attach(..) => {
+            Call::Cancel(_, slot) => {
+                let is_asked = |device: &&mut VmmDevice| device.state() == VmmDeviceState::Ejecting;
+                if let Some(found) = devices
+                    .iter_mut()
+                    .filter(is_asked)
+                    .find(|device| device.slot == *slot)
+                {
+                    found.set_state(VmmDeviceState::Attached);
+                }
+            }
+            Call::Attach(_, device) => {
                 let tap_is_there = device.tap.is_empty() || self.held.iter().any(|nic| nic.tap == device.tap);
                 let same_mac = |other: &VmmDevice| !device.mac.is_empty() && other.mac == device.mac;
                 let free = !devices
@@ -275,14 +304,18 @@ impl Model {
                 devices.push(device.clone());
                 devices.sort_by_key(|device| device.slot);
             }
-            Call::Detach(..) => {
+            Call::Detach(_, device) => {
                 let is_it = |other: &&mut VmmDevice| {
                     (other.slot, &other.path, &other.mac) == (device.slot, &device.path, &device.mac)
                 };
                 if let Some(found) = devices.iter_mut().find(is_it) {
                     let (disks, nics) = (&self.spec.disks, &self.spec.nics);
                     let kept = disks.iter().any(|disk| {
+                        // A request may already be on its way when its detach is withdrawn.
+                        let attached = disk.attach_revision;
+                        let is_overtaken = self.withdrawn.contains(&attached) && *revision < attached;
                         disk.detach_revision == 0
+                            && !is_overtaken
                             && disk_device(disk).path == found.path
                             && disk.slot == found.slot
                     }) || nics.iter().any(|nic| {
@@ -343,6 +376,7 @@ impl Model {
             Step::AttachNic(number) => self.attach(true, number),
             Step::AttachDisk(number) => self.attach(false, number),
             Step::Detach(index) => self.detach(index),
+            Step::Withdraw(index) => self.withdraw(index),
             Step::Act => drop(self.step(false)),
             Step::DieActing => drop(self.step(true)),
             Step::Late(index) if !self.late.is_empty() => {

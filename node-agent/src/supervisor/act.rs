@@ -5,8 +5,9 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use drover_proto::v1::{
-    AddVcpusRequest, DestroyRequest, InjectNmiRequest, OutcomeRequest, PowerButtonRequest, Reason,
-    ReportVmRequest, StartOutgoingRequest, SwitchToPostCopyRequest, VmState, VmmInfo, VmmState,
+    AddVcpusRequest, CancelDetachRequest, DestroyRequest, InjectNmiRequest, OutcomeRequest,
+    PowerButtonRequest, Reason, ReportVmRequest, StartOutgoingRequest, SwitchToPostCopyRequest, VmState,
+    VmmInfo, VmmState,
 };
 use drover_proto::{ApiError, Code, LOCAL_ADDR, LOCAL_PREFIX};
 use tokio::time::timeout;
@@ -221,6 +222,10 @@ async fn execute_on_devices(
             // Forget earlier attach errors: they do not apply to the next attach.
             Ok(Effect::Attached(id, name, None))
         }
+        Action::CancelDetach { id, name, request } => {
+            tracing::info!(vmm = %id, name, "withdrawing the request to release a device");
+            attach_result(id, name, cancel_detach(vmm, request).await)
+        }
         Action::SetCd { id, revision, image } => {
             let changed = task::set_cd(context, vmm, revision, &image).await;
             attach_result(id, cd_change_name(revision), changed)
@@ -275,6 +280,21 @@ fn attach_result(id: VmmId, name: String, outcome: Result<(), ApiError>) -> Resu
         },
     };
     Ok(Effect::Attached(id, name, failed))
+}
+
+async fn cancel_detach(vmm: &VmmHandle, request: CancelDetachRequest) -> Result<(), ApiError> {
+    let call = async {
+        let answer = vmm.client.clone().cancel_detach(request).await;
+        answer.map_err(|status| match status.code() {
+            tonic::Code::Unimplemented => {
+                let vm = &vmm.id.vm;
+                let message = format!("the VMM is too old to withdraw a detach; run `ctl vm upgrade {vm}`");
+                ApiError::new(Code::ProtocolVersion, message).into()
+            }
+            _ => status,
+        })
+    };
+    call_vmm(call).await.map(drop)
 }
 
 async fn start_outgoing(

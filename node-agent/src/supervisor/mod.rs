@@ -514,6 +514,7 @@ fn key_of(action: &Action) -> Option<&VmmId> {
         | Action::Attach { id, .. }
         | Action::RemoveTap { id, .. }
         | Action::Detach { id, .. }
+        | Action::CancelDetach { id, .. }
         | Action::ResizeDisk { id, .. }
         | Action::SetCd { id, .. }
         | Action::PressPowerButton { id, .. }

@@ -481,6 +481,10 @@ impl Vmm for Fake {
         })))
     }
 
+    async fn cancel_detach(&self, _: Request<CancelDetachRequest>) -> Result<Response<VmmInfo>, Status> {
+        Err(Status::unimplemented("CancelDetach"))
+    }
+
     async fn resize_disk(&self, request: Request<ResizeDiskRequest>) -> Result<Response<VmmInfo>, Status> {
         let request = request.into_inner();
         self.note(format!("resize {} {}", request.slot, request.size_bytes));

@@ -16,12 +16,13 @@ use std::time::{Duration, Instant};
 use drover_proto::v1::vmm_server::{Vmm, VmmServer};
 use drover_proto::v1::{
     AddVcpusRequest, AttachDiskRequest, AttachNicRequest, BeginBackupRequest, CancelBackupRequest,
-    CancelSnapshotRequest, ConnectPortRequest, DestroyRequest, DetachDiskRequest, DetachNicRequest, Forecast,
-    ForecastRequest, GetGuestInfoRequest, GrantRequest, GuestAgentState, GuestInfo, InjectNmiRequest,
-    NicLinks, OutcomeRequest, PowerButtonRequest, ReadConsoleRequest, ReadConsoleResponse, ReadScreenRequest,
-    ReadScreenResponse, ResizeDiskRequest, SetBandwidthRequest, SetCdRequest, SetMemoryRequest, SlotLimits,
-    StartOutgoingRequest, SwitchToPostCopyRequest, TakeSnapshotRequest, VmmInfo, WatchInfoRequest,
-    WriteConsoleRequest, WriteConsoleResponse, WriteScreenRequest, WriteScreenResponse,
+    CancelDetachRequest, CancelSnapshotRequest, ConnectPortRequest, DestroyRequest, DetachDiskRequest,
+    DetachNicRequest, Forecast, ForecastRequest, GetGuestInfoRequest, GrantRequest, GuestAgentState,
+    GuestInfo, InjectNmiRequest, NicLinks, OutcomeRequest, PowerButtonRequest, ReadConsoleRequest,
+    ReadConsoleResponse, ReadScreenRequest, ReadScreenResponse, ResizeDiskRequest, SetBandwidthRequest,
+    SetCdRequest, SetMemoryRequest, SlotLimits, StartOutgoingRequest, SwitchToPostCopyRequest,
+    TakeSnapshotRequest, VmmInfo, WatchInfoRequest, WriteConsoleRequest, WriteConsoleResponse,
+    WriteScreenRequest, WriteScreenResponse,
 };
 use drover_proto::{ApiError, Code};
 use tokio::net::{UnixListener, UnixStream};
@@ -263,6 +264,15 @@ impl Vmm for Service {
     async fn detach_disk(&self, request: Request<DetachDiskRequest>) -> Result<Response<VmmInfo>, Status> {
         let request = request.into_inner();
         self.blocking(move |machine| machine.detach_disk(&request)).await
+    }
+
+    async fn cancel_detach(
+        &self,
+        request: Request<CancelDetachRequest>,
+    ) -> Result<Response<VmmInfo>, Status> {
+        let request = request.into_inner();
+        self.blocking(move |machine| machine.cancel_detach(&request))
+            .await
     }
 
     async fn resize_disk(&self, request: Request<ResizeDiskRequest>) -> Result<Response<VmmInfo>, Status> {

@@ -231,6 +231,13 @@ impl Registers {
         self.leaving |= bit(slot);
     }
 
+    /// Withdraws the request to release the device in `slot`. The guest may have removed its driver by now, so it is also
+    /// asked to scan the slot.
+    pub fn cancel_release(&mut self, slot: usize) {
+        self.clear_slot(slot);
+        self.report_device(slot);
+    }
+
     /// Whether the guest was asked to release the device in `slot`.
     pub fn is_release_requested(&self, slot: usize) -> bool {
         self.leaving & bit(slot) != 0
@@ -473,6 +480,18 @@ mod tests {
         assert_eq!(registers.write(eject, &u32::MAX.to_le_bytes()), 1 << 31);
         assert!(!registers.interrupts() && !registers.is_in_use());
         assert_eq!(slots_of(1 << 31 | 2).collect::<Vec<_>>(), [1, 31]);
+    }
+
+    #[test]
+    fn a_guest_that_releases_a_slot_after_the_cancellation_is_told_to_scan_it() {
+        let mut registers = Registers::default();
+        registers.write(GPE0 + 2, &[2, 0]);
+        registers.request_release(3);
+        registers.write(SLOT_REGISTERS + 4, &u32::MAX.to_le_bytes());
+        registers.cancel_release(3);
+        assert_eq!(registers.write(SLOT_REGISTERS + 8, &u32::MAX.to_le_bytes()), 0);
+        assert!(registers.interrupts());
+        assert_eq!(word(&registers, SLOT_REGISTERS), 1 << 3);
     }
 
     #[test]

@@ -180,15 +180,13 @@ impl Machine {
         }
     }
 
-    /// Checks that the VM still has the task's disks. A guest can release one without being asked.
+    /// Checks that the VM still has the task's disks. The guest can release one at any time after it was asked to.
     fn check_backup_disks(&self, task: &Task) -> Result<(), ApiError> {
         let devices = self.built().devices();
         for (slot, disk) in &task.disks {
             let present = devices.manager.disk(*slot as usize);
-            if !present.is_some_and(|present| Arc::ptr_eq(&present, disk))
-                || devices.acpi.registers().is_release_requested(*slot as usize)
-            {
-                let message = format!("the disk in slot {slot} is being detached");
+            if !present.is_some_and(|present| Arc::ptr_eq(&present, disk)) {
+                let message = format!("the guest has released the disk in slot {slot}");
                 return Err(ApiError::new(Code::DeviceBusy, message).field("slots"));
             }
         }

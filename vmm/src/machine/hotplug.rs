@@ -3,6 +3,7 @@
 //! ```text
 //!   AttachDisk, AttachNic ─► open, acquire ─► plug, fill the slot ─► the guest finds it
 //!   DetachDisk, DetachNic ─► ask ───────────────► the guest releases the slot ─► off the bus ─► closed, released: no longer listed
+//!                             └── CancelDetach ─► the device stays, and the guest scans the slot
 //! ```
 //!
 //! A disk is opened and locked, and a tap opened, before the machine's lock is taken, since storage may hang and
@@ -13,8 +14,8 @@
 use std::path::PathBuf;
 
 use drover_proto::v1::{
-    AddVcpusRequest, AttachDiskRequest, AttachNicRequest, DetachDiskRequest, DetachNicRequest,
-    PowerButtonRequest, ResizeDiskRequest, VmmDevice, VmmDeviceState, VmmDevices, VmmInfo,
+    AddVcpusRequest, AttachDiskRequest, AttachNicRequest, CancelDetachRequest, DetachDiskRequest,
+    DetachNicRequest, PowerButtonRequest, ResizeDiskRequest, VmmDevice, VmmDeviceState, VmmDevices, VmmInfo,
 };
 use drover_proto::{ApiError, Code};
 use drover_vmm_config::served::Endpoint;
@@ -223,6 +224,26 @@ impl Machine {
                 }
             }
             core.hotplug.revision = revision;
+            self.publish(&core);
+        }
+        Ok(self.info())
+    }
+
+    /// Withdraws the request to release a device, unless the guest has released it already.
+    pub fn cancel_detach(&self, request: &CancelDetachRequest) -> Result<VmmInfo, ApiError> {
+        let slot = slot_of(request.slot)?;
+        {
+            let mut core = self.core();
+            let vm = self.check_changeable(&core)?;
+            Self::check_revision(&core, request.revision)?;
+            // One change of the registers, because the guest can release the slot at any time.
+            vm.devices().acpi.change(|registers| {
+                if registers.is_release_requested(slot) {
+                    registers.cancel_release(slot);
+                    info!(slot, "the guest is no longer asked to release its device");
+                }
+            });
+            core.hotplug.revision = request.revision;
             self.publish(&core);
         }
         Ok(self.info())

@@ -5,8 +5,8 @@ use std::sync::Arc;
 
 use drover_proto::Code;
 use drover_proto::v1::{
-    AttachDiskRequest, DetachDiskRequest, OutcomeRequest, PowerButtonRequest, ResizeDiskRequest,
-    StartOutgoingRequest, VmmDevice, VmmDeviceState, VmmDevices, VmmInfo, VmmState,
+    AttachDiskRequest, CancelDetachRequest, DetachDiskRequest, OutcomeRequest, PowerButtonRequest,
+    ResizeDiskRequest, StartOutgoingRequest, VmmDevice, VmmDeviceState, VmmDevices, VmmInfo, VmmState,
 };
 use drover_vmm::machine::Machine;
 use serde_json::json;
@@ -290,6 +290,34 @@ fn a_vm_that_is_moved_is_given_nothing_and_a_slot_that_is_asked_for_travels() {
     await_growth(&target, seq);
     target.attach_disk(&attach(2, 2, &second)).unwrap();
     assert_eq!(slots(&target.info()), [1, 2]);
+}
+
+#[test]
+fn a_cancelled_detach_keeps_the_disk_and_refuses_the_earlier_request() {
+    needs_kvm!();
+    let world = World::new();
+    let path = disk(&world, "disk.raw");
+    let vm = world.machine("host1", 1, |config| {
+        // This guest keeps its disk, whatever it is asked.
+        config["cmdline"] = "own=16M hot=4M rate=20000 disk=journal".into();
+        config["disks"] = json!([{"path": path}]);
+    });
+    grant(&vm);
+    let seq = await_growth(&vm, 0);
+    vm.detach_disk(&detach(1, 1, &path)).unwrap();
+    let cancel = |revision| vm.cancel_detach(&CancelDetachRequest { revision, slot: 1 });
+    assert_eq!(
+        devices(&cancel(2).unwrap()).devices[0].state(),
+        VmmDeviceState::Attached
+    );
+    assert_eq!(
+        vm.detach_disk(&detach(1, 1, &path)).unwrap_err().code,
+        Code::DeviceBusy
+    );
+    await_growth(&vm, seq);
+    vm.detach_disk(&detach(3, 1, &path)).unwrap();
+    assert_eq!(cancel(2).unwrap_err().code, Code::DeviceBusy);
+    assert_eq!(devices(&vm.info()).devices[0].state(), VmmDeviceState::Ejecting);
 }
 
 #[test]

@@ -147,6 +147,9 @@ pub const COMMANDS: &[Command] = &[
     command!("AttachDisk", 4, |of| AttachDiskToVmRequest { vm: of.vm(|_| true)?, disk: Some(of.new_disk()?) }),
     command!("DetachDisk", 4, |of| let disk = of.volume(|volume| !volume.vms.is_empty())?;
         DetachDiskFromVmRequest { vm: disk.vms.first()?.clone(), volume: disk.name }),
+    // Withdraws a pending detach.
+    command!("AttachDisk", 4, |of| let spec = of.spec(|vm| vm.spec.iter().flat_map(|spec| &spec.disks).any(|disk| disk.detach_revision > 0))?;
+        AttachDiskToVmRequest { vm: spec.name.clone(), disk: spec.disks.iter().find(|disk| disk.detach_revision > 0).cloned() }),
     command!("AttachNic", 1, |of| AttachNicToVmRequest { vm: of.vm(|_| true)?, nic: Some(of.new_nic()?) }),
     command!("DetachNic", 1, |of| let spec = of.spec(|vm| vm.spec.as_ref().is_some_and(|spec| !spec.nics.is_empty()))?;
         DetachNicFromVmRequest { vm: spec.name.clone(), nic: spec.nics.first()?.mac.clone() }),

@@ -429,6 +429,17 @@ impl Core {
         Ok(())
     }
 
+    /// Withdraws the request to give up the device in `slot`.
+    pub fn cancel_detach(&mut self, slot: u32, revision: u64) -> Result<(), ApiError> {
+        self.changeable_guest()?;
+        self.check_revision(revision)?;
+        if let Some(device) = self.devices.slots.get_mut(&slot) {
+            device.eject_at_ns = None;
+        }
+        self.devices.revision = revision;
+        Ok(())
+    }
+
     /// Tells the guest that a disk has grown.
     pub fn resize_disk(&mut self, request: &ResizeDiskRequest) -> Result<(), ApiError> {
         self.changeable_guest()?;

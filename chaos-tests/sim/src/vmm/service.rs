@@ -8,13 +8,13 @@ use drover_migration::forecast::{self, BANDWIDTH_DEFAULT, ForecastInput, Threads
 use drover_proto::v1::vmm_server::Vmm;
 use drover_proto::v1::{
     AddVcpusRequest, AttachDiskRequest, AttachNicRequest, BeginBackupRequest, CancelBackupRequest,
-    CancelSnapshotRequest, ConnectPortRequest, ConnectPortResponse, DestroyRequest, DetachDiskRequest,
-    DetachNicRequest, Forecast, ForecastRequest, GetGuestInfoRequest, GrantRequest, GuestInfo,
-    InjectNmiRequest, NicLinks, OutcomeRequest, PowerButtonRequest, ReadConsoleRequest, ReadConsoleResponse,
-    ReadScreenRequest, ReadScreenResponse, ResizeDiskRequest, SetBandwidthRequest, SetCdRequest,
-    SetMemoryRequest, SlotLimits, StartOutgoingRequest, SwitchToPostCopyRequest, TakeSnapshotRequest,
-    VmmInfo, WatchInfoRequest, WriteConsoleRequest, WriteConsoleResponse, WriteScreenRequest,
-    WriteScreenResponse,
+    CancelDetachRequest, CancelSnapshotRequest, ConnectPortRequest, ConnectPortResponse, DestroyRequest,
+    DetachDiskRequest, DetachNicRequest, Forecast, ForecastRequest, GetGuestInfoRequest, GrantRequest,
+    GuestInfo, InjectNmiRequest, NicLinks, OutcomeRequest, PowerButtonRequest, ReadConsoleRequest,
+    ReadConsoleResponse, ReadScreenRequest, ReadScreenResponse, ResizeDiskRequest, SetBandwidthRequest,
+    SetCdRequest, SetMemoryRequest, SlotLimits, StartOutgoingRequest, SwitchToPostCopyRequest,
+    TakeSnapshotRequest, VmmInfo, WatchInfoRequest, WriteConsoleRequest, WriteConsoleResponse,
+    WriteScreenRequest, WriteScreenResponse,
 };
 use drover_proto::{ApiError, Code};
 use tokio::time::timeout;
@@ -191,6 +191,11 @@ impl Vmm for Service {
         let DetachDiskRequest { revision, slot, path } = request.into_inner();
         self.change(|core| core.detach(slot, revision, |at| at.kind == "disk" && at.path == path))
             .await
+    }
+
+    async fn cancel_detach(&self, request: Request<CancelDetachRequest>) -> Answer<VmmInfo> {
+        let CancelDetachRequest { revision, slot } = request.into_inner();
+        self.change(|core| core.cancel_detach(slot, revision)).await
     }
 
     async fn resize_disk(&self, request: Request<ResizeDiskRequest>) -> Answer<VmmInfo> {

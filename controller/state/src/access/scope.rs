@@ -9,7 +9,7 @@ use super::saved_volumes::SavedDisks;
 use super::targets::{
     Target, beyond_teams, boot_images, disk, groups, groups_of_clone, migration, moved_volumes, network,
     new_vm, of_snapshot, operation, private_image, readers, restored_devices, snapshot, teams, template,
-    template_of_team, vm, volume,
+    template_of_team, vm, volume, withdrawn_disk,
 };
 use crate::levels::{CHECKED_CALLERS, TEAM_STORAGE};
 use crate::limits::{DISKS_MAX, NICS_MAX};
@@ -166,7 +166,10 @@ impl Scoped for rpc::AttachDisk {
     fn scope<'a>(request: &'a Self::Request, state: &'a State) -> Scope<'a> {
         let asked = request.disk.clone().unwrap_or_default();
         let mut targets = vec![vm(state, "vm", &request.vm)];
-        targets.extend(disk(state, "disk.volume", &asked.volume, asked.read_only));
+        match withdrawn_disk(state, &request.vm, "disk.volume", &asked.volume) {
+            Some(target) => targets.push(target),
+            None => targets.extend(disk(state, "disk.volume", &asked.volume, asked.read_only)),
+        }
         Scope::Vms(targets)
     }
 }

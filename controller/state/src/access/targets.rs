@@ -14,7 +14,7 @@ use drover_proto::{ApiError, Code};
 use super::images::is_for_all_teams;
 use super::publications::{is_for, published};
 use crate::hosts::host_name;
-use crate::levels::{OPERATIONS, PUBLICATIONS, PUBLISHED_IMAGES, SAFE_RESTORES};
+use crate::levels::{OPERATIONS, PENDING_DETACHES, PUBLICATIONS, PUBLISHED_IMAGES, SAFE_RESTORES};
 use crate::operations::operation_not_found;
 use crate::requests::labels::labels_of;
 use crate::scheduling::affinity::group_members;
@@ -243,6 +243,17 @@ pub(super) fn disk<'a>(state: &'a State, field: &str, name: &str, read_only: boo
         targets.push(readers(state, field, name, "writing to"));
     }
     targets
+}
+
+/// The target for withdrawing the detach of a writable disk of `vm`: the team that would keep the volume. So a team cannot
+/// take back a volume that an operator of the whole cluster detaches. `None` if no such detach is pending.
+pub(super) fn withdrawn_disk<'a>(state: &'a State, vm: &str, field: &str, name: &str) -> Option<Target<'a>> {
+    let mut disks = state.vm(vm)?.spec.iter().flat_map(|spec| &spec.disks);
+    let is_pending = disks.any(|disk| disk.volume == name && disk.detach_revision > 0 && !disk.read_only);
+    (is_pending && state.feature_level() >= PENDING_DETACHES).then(|| {
+        let kept_for = state.volume(name).map(|volume| volume.kept_for.as_slice());
+        one_of(kept_for, hidden(Code::VolumeNotFound, field, name))
+    })
 }
 
 /// The read-only volumes that a migration to host `to` (any host if empty) would move to another pool.

@@ -3,7 +3,8 @@
 //! ```text
 //!   attach ─► in the specification ─► plugged in (reported)
 //!   detach ─► marked as detached ───► unplugged (reported) ─► removed from the specification
-//!               └── VM does not run ────────────────────────────┘
+//!               │ └── VM does not run ──────────────────────────┘
+//!               └── the disk is attached again ─► no longer marked
 //! ```
 //!
 //! The specification holds what a VM should have, so that starts, migrations and restarts agree. A detached disk or NIC
@@ -14,8 +15,8 @@
 use std::net::IpAddr;
 
 use drover_proto::v1::{
-    AttachDisk, AttachNic, DetachDisk, DetachNic, ForceOffVm, IoLimitsChange, Reason, ShutdownVm, Vm,
-    VmDevice, VmDeviceState, VmDevices, VmDisk, VmNic, VmSpec, VmState,
+    AttachDisk, AttachNic, CommandResponse, DetachDisk, DetachNic, ForceOffVm, IoLimitsChange, Reason,
+    ShutdownVm, Vm, VmDevice, VmDeviceState, VmDevices, VmDisk, VmNic, VmSpec, VmState,
 };
 use drover_proto::{ApiError, Code, text};
 
@@ -23,7 +24,7 @@ use super::boot::check_detachable;
 use super::restarts::{check_restartable, explain_restart};
 use super::{Applied, Tx, bounded, reason};
 use crate::fields::{quoted, truncate};
-use crate::levels::{ALL_CONFLICTS, FAILOVER, HOST_DATA, LOST_SHUTDOWNS};
+use crate::levels::{ALL_CONFLICTS, FAILOVER, HOST_DATA, LOST_SHUTDOWNS, PENDING_DETACHES};
 use crate::limits::{
     IO_PATH_BYTES_MAX, MAC_CHARS, NAME_BYTES_MAX, NIC_ADDRESSES_MAX, SLOTS_MAX, assignable_slots,
 };
@@ -59,6 +60,25 @@ fn detach_pending(detach_revision: u64) -> &'static str {
     } else {
         ""
     }
+}
+
+/// Refuses to withdraw the detach of the disk `has` with other settings, because the guest may still use the disk.
+fn check_same_settings(vm: &str, has: &VmDisk, asked: &VmDisk) -> Result<(), ApiError> {
+    let (field, setting) = if asked.read_only != has.read_only {
+        let access = if has.read_only { "read-only" } else { "writable" };
+        ("disk.read_only", format!("as a {access} disk"))
+    } else if !asked.serial.is_empty() && asked.serial != has.serial {
+        ("disk.serial", "with another serial number".to_owned())
+    } else if asked.limits.is_some() && asked.limits != has.limits {
+        ("disk.limits", "with other limits".to_owned())
+    } else {
+        return Ok(());
+    };
+    let message = format!(
+        "{vm} still has volume {} {setting}; attach it unchanged to withdraw its detach, or wait until the guest has released it",
+        has.volume
+    );
+    Err(ApiError::new(Code::VolumeInUse, message).field(field))
 }
 
 /// Finds a NIC by its MAC, or by its network if the VM has only one there.
@@ -147,6 +167,10 @@ impl Tx<'_> {
         let asked = attach.disk.clone().unwrap_or_default();
         let old = spec_of(vm);
         if let Some(has) = old.disks.iter().find(|disk| disk.volume == asked.volume) {
+            if has.detach_revision > 0 && self.state.feature_level >= PENDING_DETACHES {
+                check_same_settings(name, has, &asked)?;
+                return Ok(self.withdraw_detach(name, &asked.volume));
+            }
             let still = detach_pending(has.detach_revision);
             let message = format!("{name} already has volume {}{still}", has.volume);
             return Err(ApiError::new(Code::VolumeInUse, message).field("disk.volume"));
@@ -201,6 +225,23 @@ impl Tx<'_> {
             self.note_local_disks(name);
         }
         Ok(self.vm_response(name, true))
+    }
+
+    /// Keeps a disk whose detach is pending. If the guest has just released the disk, its agent plugs it in again.
+    fn withdraw_detach(&mut self, name: &str, volume: &str) -> CommandResponse {
+        let spec = self.spec_mut(name);
+        spec.devices_revision += 1;
+        for disk in spec.disks.iter_mut().filter(|disk| disk.volume == volume) {
+            (disk.attach_revision, disk.detach_revision) = (spec.devices_revision, 0);
+        }
+        disk_order::withdraw_detach(self.vm_mut(name), volume);
+        self.keep_volumes(name, |disk| disk.volume == volume);
+        let message = format!(
+            "{} withdrew the detach of volume {volume} from {name}",
+            self.caller
+        );
+        self.vm_event("vm.attach", name, message);
+        self.vm_response(name, true)
     }
 
     pub(super) fn attach_nic(&mut self, attach: &AttachNic) -> Applied {

@@ -85,6 +85,14 @@ pub(crate) fn note_detach(level: u32, vm: &mut Vm, volume: &str) {
     }
 }
 
+/// Undoes [`note_detach`]: no later disk replaces this one.
+pub(crate) fn withdraw_detach(vm: &mut Vm, volume: &str) {
+    if (vm.disk_order.as_ref()).is_some_and(|order| order.detached_boot_disk == volume) {
+        let places = places(vm);
+        store(vm, places, DiskOrder::default());
+    }
+}
+
 /// Keeps the positions of the disks that the caller is about to remove from the VM's specification.
 pub(crate) fn keep_places(level: u32, vm: &mut Vm, is_removed: impl Fn(&VmDisk) -> bool) {
     let removed = spec_of(vm).guest_disks().filter(|disk| is_removed(disk));

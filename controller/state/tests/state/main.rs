@@ -79,6 +79,7 @@ mod notes;
 mod notices;
 mod notify_settings;
 mod operations;
+mod pending_detaches;
 mod placement;
 mod policy_effects;
 mod post_copy;

@@ -147,10 +147,28 @@ async fn team_cannot_claim_a_volume_that_an_admin_is_detaching() {
     let mut t = Teams::start().await;
     t.admin::<rpc::DetachDisk>(detach("web", "web-data")).await;
     t.ada::<rpc::DetachDisk>(detach("web", "web-data")).await.unwrap();
+    assert_eq!(
+        t.refused::<rpc::AttachDisk>(attach("web", "web-data")).await,
+        Code::VolumeNotFound
+    );
     t.stop("web").await;
     assert_eq!(
         t.refused::<rpc::AttachDisk>(attach("web", "web-data")).await,
         Code::VolumeNotFound
+    );
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn team_withdraws_its_own_detach() {
+    let t = Teams::start().await;
+    t.ada::<rpc::DetachDisk>(detach("web", "web-data")).await.unwrap();
+    let vm = t.ada::<rpc::AttachDisk>(attach("web", "web-data")).await.unwrap();
+    assert!(
+        vm.spec
+            .unwrap()
+            .disks
+            .iter()
+            .all(|disk| disk.detach_revision == 0)
     );
 }
 

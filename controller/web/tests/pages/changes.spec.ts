@@ -25,6 +25,24 @@ test("the join command has existing pools and bridges, and the host appears", as
   await expect(page.getByText("has joined the cluster")).toHaveText(/^host5 has joined/);
 });
 
+test("a pending detach is shown, and can be withdrawn", async ({ page }) => {
+  const web = vm("web");
+  const { disks } = web.spec;
+  disks.splice(1);
+  for (const disk of disks) Object.assign(disk, { volume: "data", read_only: false, detaching: true });
+  await serve(page, undefined, { "/vms/web": web });
+  await onChange(page, "POST /vms/web/disks", (body) => {
+    expect(body).toEqual({ volume: "data", read_only: false });
+    for (const disk of disks) disk.detaching = false;
+    return web;
+  });
+  await page.goto("/vms/web?tab=disks");
+  const panel = page.getByRole("region", { name: "Disks" });
+  await expect(panel).toContainText("detaching");
+  await click(page, "Keep data");
+  await expect(panel).not.toContainText("detaching");
+});
+
 test("disks and NICs are attached to a running VM, and detached", async ({ page }) => {
   const web = vm("web");
   const { disks, nics } = web.spec;
@@ -39,6 +57,7 @@ test("disks and NICs are attached to a running VM, and detached", async ({ page 
       trouble: null,
       limits: null,
       io_path: null,
+detaching: false,
     });
     return web;
   });
@@ -51,6 +70,7 @@ test("disks and NICs are attached to a running VM, and detached", async ({ page 
       seen: [],
       problem: null,
       unplugged: false,
+detaching: false,
       link_down: false,
       addresses: [],
       macs: [],

@@ -224,6 +224,7 @@ export function vm(name: string, changes: Partial<Vm> = {}): Vm {
           trouble: null,
           limits: null,
           io_path: null,
+detaching: false,
         },
         {
           volume: "shared-tools",
@@ -233,6 +234,7 @@ export function vm(name: string, changes: Partial<Vm> = {}): Vm {
           trouble: null,
           limits: null,
           io_path: null,
+detaching: false,
         },
       ],
       nics: [
@@ -243,6 +245,7 @@ export function vm(name: string, changes: Partial<Vm> = {}): Vm {
           seen: ["10.20.0.17"],
           problem: null,
           unplugged: false,
+detaching: false,
           link_down: false,
           addresses: [],
           macs: [],

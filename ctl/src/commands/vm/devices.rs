@@ -249,7 +249,8 @@ fn has(vm: &v1::Vm, what: &DeviceRef) -> WaitStatus {
         (VmDeviceState::Failed, Some(reason)) => {
             WaitStatus::Failed(CliError::new(Exit::Failed, &reason.code, &reason.message))
         }
-        _ => WaitStatus::Pending("the VMM has another device in its slot".to_owned()),
+        (_, Some(reason)) => WaitStatus::Pending(reason.message.clone()),
+        _ => WaitStatus::Pending("the guest is still asked to release it".to_owned()),
     }
 }
 
@@ -258,10 +259,13 @@ fn lacks(vm: &v1::Vm, what: &DeviceRef) -> WaitStatus {
         return WaitStatus::Done;
     }
     let is_ready = vm.devices.as_ref().is_none_or(|devices| devices.hotplug_ready);
-    WaitStatus::Pending(if is_ready {
-        "the guest has not released it".to_owned()
-    } else {
-        "the guest has no driver for hot-unplug; it is detached when the VM stops".to_owned()
+    let cause = match is_ready {
+        true => "the guest has not released it",
+        false => "the guest has no driver for hot-unplug; it is detached when the VM stops",
+    };
+    WaitStatus::Pending(match what {
+        DeviceRef::Disk(_) => format!("{cause}; `ctl vm attach-disk` withdraws the request"),
+        DeviceRef::Nic(_) => cause.to_owned(),
     })
 }
 

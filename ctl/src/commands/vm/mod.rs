@@ -105,7 +105,7 @@ pub enum VmCommand {
     },
     /// Migrate a running VM to another host (same as `ctl migrate`)
     Migrate(migrate::MigrateArgs),
-    /// Attach a volume as a disk and wait until the VM has it
+    /// Attach a volume as a disk, or withdraw its pending detach, and wait until the VM has it
     AttachDisk {
         /// Name of the VM
         vm: String,

@@ -112,7 +112,7 @@ async fn freeze_failure(vmm: &VmmHandle, order: &TakeBackup, backup: VmmBackup) 
 }
 
 /// Fails unless the VMM has exactly the job's disks. A disk is smaller than its volume until it has grown. The job leaves out
-/// excluded disks, and those that are being detached, because the guest may never release them.
+/// excluded disks. Below feature level 5 it also leaves out those that the guest was asked to release.
 fn check_disks(info: &VmmInfo, disks: &[(&VmDisk, &Volume)], order: &TakeBackup) -> Result<(), ApiError> {
     let devices = info.devices.as_ref().map_or(&[][..], |all| &all.devices[..]);
     let mut found = disks_of(devices, &order.volumes);
@@ -120,7 +120,10 @@ fn check_disks(info: &VmmInfo, disks: &[(&VmDisk, &Volume)], order: &TakeBackup)
         found.remove(&excluded.slot);
     }
     for device in devices {
-        if matches!(device.state(), VmmDeviceState::Ejecting | VmmDeviceState::Leaving) {
+        let is_in_job = disks.iter().any(|(disk, _)| disk.slot == device.slot);
+        if device.state() == VmmDeviceState::Leaving
+            || device.state() == VmmDeviceState::Ejecting && !is_in_job
+        {
             found.remove(&device.slot);
         }
     }

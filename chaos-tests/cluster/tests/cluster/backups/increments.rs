@@ -106,13 +106,17 @@ fn a_backup_has_the_disks_of_its_instant_and_an_audit_finds_foreign_writes() {
 }
 
 #[test]
-fn a_backup_leaves_out_a_disk_that_the_guest_does_not_release() {
+fn a_disk_that_the_guest_does_not_release_is_backed_up_and_can_be_kept() {
     let Some(cluster) = with_store(Layout::Shared) else {
         return;
     };
     cluster.boot(VM, 0);
     cluster.run(&format!("vm detach-disk {VM} {DATA} --no-wait"));
     let backup = back_up(&cluster);
-    assert_eq!(backup.volumes().count(), 1, "{backup:?}");
+    assert_eq!(backup.volumes().count(), 2, "{backup:?}");
     assert_eq!(cluster.disks(VM), [ROOT, DATA], "the detach still waits");
+    // The command waits until the VMM has withdrawn its request.
+    cluster.run(&format!("vm attach-disk {VM} {DATA}"));
+    cluster.run(&format!("vm stop {VM} --wait"));
+    assert_eq!(cluster.disks(VM), [ROOT, DATA]);
 }

@@ -18,7 +18,7 @@ use crate::backups::tasks::{
 };
 use crate::fields::listed;
 use crate::hosts::host_name;
-use crate::levels::{BACKUP_HEALTH, COPY_RULES, KEPT_DATA};
+use crate::levels::{BACKUP_HEALTH, COPY_RULES, KEPT_DATA, PENDING_DETACHES};
 use crate::limits::{
     BACKUP_ATTEMPTS_MAX, BACKUP_RETRY_MS, OPERATION_NOTES_MAX, RESTORE_EXCUSED_ATTEMPTS_MAX,
     RESTORE_RETRY_MS_MAX, SCHEDULED_BACKUP_ATTEMPTS_MAX, VOLUMES_MAX,
@@ -34,11 +34,15 @@ use crate::vms::copy_notes;
 use crate::vms::slots::assign_slots;
 use crate::vms::uuid::uuid_of;
 
-/// Records the VM's current configuration in the backup job. Devices that are being detached are omitted.
+/// Records the VM's current configuration in the backup job. A disk counts until the guest has released it, because the
+/// guest may go on writing to it. NICs that are being detached are omitted.
 fn describe_vm(state: &State, vm: &Vm, take: &mut TakeBackup) {
     let mut spec = spec_of(vm).clone();
     spec.note.clear();
     assign_slots(&mut spec);
+    if state.feature_level >= PENDING_DETACHES {
+        spec.disks.iter_mut().for_each(|disk| disk.detach_revision = 0);
+    }
     spec.disks.retain(|disk| disk.detach_revision == 0);
     let excluded = spec.disks.iter().filter_map(|disk| {
         let volume = state

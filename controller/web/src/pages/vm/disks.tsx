@@ -7,6 +7,7 @@ import { pools, volume as volumeSource } from "../../api/sources";
 import type { Disk, Vm } from "../../api/types";
 import { bytes } from "../../lib/format";
 import { isLocal } from "../../lib/storage";
+import { useAction } from "../../parts/action";
 import { Button } from "../../parts/button";
 import { Confirm } from "../../parts/confirm";
 import { FormDialog } from "../../parts/dialog";
@@ -46,6 +47,9 @@ export function DisksPanel({ vm }: { vm: Vm }) {
                 {disk.volume}
                 <DiskPool vm={vm} disk={disk} />
                 {disk.io_path && <div class="muted small">I/O path: {disk.io_path}</div>}
+                {disk.detaching && (
+                  <div class="text-warn small">detaching: the guest has not released it</div>
+                )}
                 {disk.error && <div class="text-warn small">{unbroken(disk.error)}</div>}
               </th>
               <td class="nowrap">
@@ -54,6 +58,7 @@ export function DisksPanel({ vm }: { vm: Vm }) {
               </td>
               <td class="number">
                 <DiskBackupButton volume={disk.volume} />
+                {disk.detaching && <KeepButton vm={vm} disk={disk} why={why} />}
                 <Button
                   little
                   look="quiet"
@@ -79,6 +84,22 @@ export function DisksPanel({ vm }: { vm: Vm }) {
         />
       )}
     </Panel>
+  );
+}
+
+/** Withdraws a pending detach. */
+function KeepButton({ vm, disk, why }: { vm: Vm; disk: Disk; why: string | null }) {
+  const keeping = useAction();
+  const { volume, read_only } = disk;
+  const keep = async () => {
+    await change("POST", "/vms/{vm}/disks", { path: { vm: vm.name }, body: { volume, read_only } });
+    touch(`vm/${vm.name}`);
+    say(`${vm.name} keeps ${volume}`);
+  };
+  return (
+    <Button little look="quiet" why={why} label={`Keep ${volume}`} busy={keeping.busy} onClick={() => keeping.run(keep)}>
+      Keep
+    </Button>
   );
 }
 

@@ -47,6 +47,9 @@ export function NicsPanel({ vm }: { vm: Vm }) {
               <th class="wrap">
                 {nic.network}
                 {nic.link_down && <div class="text-warn small">link down</div>}
+                {nic.detaching && !nic.unplugged && (
+                  <div class="text-warn small">detaching: the guest has not released it</div>
+                )}
                 {nic.unplugged && (
                   <div class="text-warn small">disconnected: inherited from the original VM</div>
                 )}
