@@ -26,7 +26,7 @@ pub mod problem {
     pub const FAILED: &str = "failed";
     /// Two runs of a policy have passed without a good backup.
     pub const OVERDUE: &str = "overdue";
-    /// The VM had scheduled backups, but no active policy selects it now.
+    /// No active policy selects the VM, although it has a disk or had scheduled backups, and has not opted out.
     pub const UNSCHEDULED: &str = "unscheduled";
     /// The last backup is weaker than was asked for.
     pub const DEGRADED: &str = "degraded";

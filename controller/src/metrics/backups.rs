@@ -70,7 +70,7 @@ const FIGURES: [Figure<Summary>; 14] = [
     ),
     (
         "backup_unscheduled_vms",
-        "VMs that had scheduled backups, but that no active policy selects",
+        "VMs that the store has backups or a policy for, but that no active policy selects",
         |of| of.count(|status| has(status, problem::UNSCHEDULED)),
     ),
     (

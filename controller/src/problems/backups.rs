@@ -80,7 +80,7 @@ fn of_vm(state: &State, status: &BackupStatus, found: &BackupProblem) -> Option<
         problem::DAMAGED | problem::MISSING => (&kinds::BACKUP_DAMAGED, "has damaged or missing backups"),
         problem::FAILED => (&kinds::BACKUP_FAILED, "could not be backed up"),
         problem::OVERDUE => (&kinds::BACKUP_OVERDUE, "has overdue backups"),
-        problem::UNSCHEDULED => (&kinds::BACKUP_UNSCHEDULED, "has no scheduled backups any more"),
+        problem::UNSCHEDULED => (&kinds::BACKUP_UNSCHEDULED, "has no scheduled backups"),
         problem::DEGRADED => (&kinds::BACKUP_DEGRADED, "has a degraded backup"),
         problem::MAINTENANCE_FAILED => (
             &kinds::BACKUP_MAINTENANCE_FAILED,
@@ -109,6 +109,9 @@ fn of_vm(state: &State, status: &BackupStatus, found: &BackupProblem) -> Option<
         finding = finding.since(status.failed_ms);
     }
     finding = finding.reason(found.reason.as_ref());
+    if found.kind == problem::UNSCHEDULED {
+        return Some(finding);
+    }
     let detail = text!["store ", &status.store, ": ", &finding.detail];
     Some(finding.detail(detail))
 }

@@ -187,7 +187,7 @@ kinds! {
     BACKUP_FAILED = "backup_failed", Warning, 0, Some("DroverBackupsFailed"), "droverbackupsfailed" in "storage-alerts",
         "VMs have failed backups", "remove the cause, and run `ctl backup create`";
     BACKUP_UNSCHEDULED = "backup_unscheduled", Warning, 900, Some("DroverBackupsUnscheduled"), "droverbackupsunscheduled" in "storage-alerts",
-        "VMs have no scheduled backups any more", "see `ctl backup policy list`";
+        "VMs have no scheduled backups", "see `ctl backup policy list`, or opt out with the label backup=none";
     BACKUP_DEGRADED = "backup_degraded", Warning, 900, Some("DroverBackupsDegraded"), "droverbackupsdegraded" in "storage-alerts",
         "VMs have degraded backups", "remove the cause before the next backup";
     BACKUP_MAINTENANCE_FAILED = "backup_maintenance_failed", Warning, 900, Some("DroverBackupMaintenanceFailed"), "droverbackupmaintenancefailed" in "storage-alerts",

@@ -178,11 +178,13 @@ impl Tabular for BackupStatusView {
         let mut states = Vec::from_iter(self.last_good.is_none().then_some("no-backup"));
         states.extend(problem_kinds(self));
         states.extend(self.vm_deleted.then_some("vm-deleted"));
+        // Nothing renews a backup without a policy, however old it is.
+        let healthy = if self.policies.is_empty() { "manual" } else { "ok" };
         let last = self.last_good.as_ref();
         vec![
             self.vm.clone(),
             dash(self.store.as_deref()),
-            joined_or(&states, ",", "ok"),
+            joined_or(&states, ",", healthy),
             time(last.map(|backup| backup.time_ms)),
             dash(last.map(|backup| backup.id.as_str())),
             joined(&self.policies, ","),

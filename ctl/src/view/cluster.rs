@@ -99,6 +99,7 @@ impl Detailed for ClusterView {
             fields.push(("failover", why.message.clone()));
         }
         fields.extend(self.availability.iter().flat_map(witness_fields));
+        fields.extend((self.no_state_backup.as_ref()).map(|why| ("backup", why.message.clone())));
         fields
     }
 }

@@ -526,6 +526,15 @@ fn a_list_marks_backups_and_names_namesakes() {
 }
 
 #[test]
+fn a_backup_is_ok_only_with_a_policy() {
+    let fake = cluster();
+    for (policies, state) in [(vec!["nightly".to_owned()], " ok "), (Vec::new(), " manual ")] {
+        fake.state().backups.statuses[1].policies = policies;
+        assert_says(&fake, "backup status", 0, state);
+    }
+}
+
+#[test]
 fn status_shows_every_problem() {
     let fake = cluster();
     fake.state().backups.statuses[1].failure = Some(reason(Code::StoreFull, "no room"));

@@ -43,6 +43,8 @@ pub struct ClusterView {
     pub ca_until_s: Option<u64>,
     /// Whether the controllers renew their own certificates and those of the hosts.
     pub renews_certificates: bool,
+    /// Reason why no backup store holds the cluster's own state; null if one does. Downloaded backups do not count.
+    pub no_state_backup: Option<ReasonView>,
     /// Names of the hosts that have not reported their VMs since the cluster was restored from a backup; null if the
     /// cluster is not recovering.
     pub awaited_hosts: Option<Vec<String>>,
@@ -278,6 +280,7 @@ impl From<v1::Cluster> for ClusterView {
             availability: cluster.availability.map(AvailabilityView::from),
             ca_until_s: some(cluster.ca_until_s),
             renews_certificates: cluster.renews_certificates,
+            no_state_backup: ReasonView::from_proto(cluster.no_state_backup),
             awaited_hosts: cluster.recovery.map(|recovery| recovery.hosts),
             awaited_confirmation: ReasonView::from_proto(cluster.awaited_confirmation),
             shutdown: cluster.shutdown.map(ClusterShutdownView::from),

@@ -219,7 +219,7 @@ fn back_up_new_pack(cluster: &StorageCluster) -> (Backup, PathBuf) {
     (backup, largest.expect("a new pack"))
 }
 
-/// Waits until the status of [`VM`] has problems of exactly these kinds.
+/// Waits until the status of [`VM`] has problems of exactly these kinds, apart from its lack of a policy.
 fn await_problems(cluster: &Cluster, expected: &[&str]) {
     await_some(&format!("the problems {expected:?}"), || {
         let status: Value = read(cluster, &format!("status {VM}"));
@@ -227,6 +227,7 @@ fn await_problems(cluster: &Cluster, expected: &[&str]) {
         let mut kinds: Vec<_> = problems
             .iter()
             .filter_map(|problem| problem["kind"].as_str())
+            .filter(|kind| *kind != "unscheduled")
             .collect();
         kinds.dedup();
         (kinds == expected)

@@ -107,6 +107,7 @@ pub(crate) fn cluster(api: &Shared, with_spare: bool) -> Cluster {
         spare_known: with_spare,
         ca_until_s: api.consensus.certificates().ca_s,
         renews_certificates,
+        no_state_backup: api.consensus.read(State::missing_cluster_backup),
         side_effects: Vec::new(),
     }
 }

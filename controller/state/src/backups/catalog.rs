@@ -12,7 +12,7 @@ use drover_proto::v1::{
 use drover_proto::{ApiError, Code};
 
 use crate::backups::health::{expires_ms, has_id, is_foreign, is_in_doubt, newest_missing, outcome};
-use crate::backups::problems::{VmBackups, with_damage};
+use crate::backups::problems::{VmBackups, add_uncovered, with_damage};
 use crate::fields::{non_empty_or, quoted};
 use crate::state::backups::{RecordBy, TaskBy, is_read, policy_of};
 use crate::state::index::VmBy;
@@ -177,6 +177,9 @@ impl State {
                     excluded: self.excluded_volumes(vm),
                     ..BackupStatus::default()
                 });
+            }
+            for status in &mut statuses[before..] {
+                add_uncovered(self, vm, &selecting, &mut status.problems);
             }
         }
         for record in self.backups.records.find(RecordBy::Deleted, "") {

@@ -1,4 +1,5 @@
-//! Derives what is wrong with a VM's backups. The status, its events and the alerts all come from here.
+//! Derives what is wrong with a VM's backups. The status, its events and the alerts all come from here. A VM that never
+//! had scheduled backups is `unscheduled` without an event, because no record of it could remember the announcement.
 //!
 //! The leader examines every VM, so finding the problems formats no text, and allocates nothing if there are none.
 
@@ -12,7 +13,7 @@ use drover_proto::{Code, text};
 use crate::backups::health::{is_damage, outcome};
 use crate::fields::listed;
 use crate::state::backups::policy_of;
-use crate::state::spec_of;
+use crate::state::{State, spec_of};
 
 /// The label of a VM that is meant to have no scheduled backups.
 const NO_BACKUPS_LABEL: &str = "backup=none";
@@ -123,11 +124,7 @@ impl<'a> VmBackups<'a> {
                 all.push(Problem::Overdue(&policy.name));
             }
         }
-        if self.record.is_some_and(|record| !record.runs.is_empty())
-            && self.selecting.iter().all(|stored| policy_of(stored).paused)
-            && !vm.deleting
-            && spec_of(vm).labels.iter().all(|label| label != NO_BACKUPS_LABEL)
-        {
+        if self.record.is_some_and(|record| !record.runs.is_empty()) && lacks_policy(vm, self.selecting) {
             all.push(Problem::Unscheduled);
         }
     }
@@ -151,6 +148,67 @@ impl<'a> VmBackups<'a> {
         if self.policies().any(|stored| policy_of(stored).audit_days > 0) {
             all.extend(record.audit_failure.as_ref().map(Problem::Unaudited));
         }
+    }
+}
+
+/// Whether no active policy selects the VM, and it has not opted out.
+fn lacks_policy(vm: &Vm, selecting: &[&StoredBackupPolicy]) -> bool {
+    selecting.iter().all(|stored| policy_of(stored).paused)
+        && !vm.deleting
+        && spec_of(vm).labels.iter().all(|label| label != NO_BACKUPS_LABEL)
+}
+
+/// Adds `unscheduled` to the VM's `problems` if the cluster has a store, and no policy covers a disk that is not excluded.
+pub(crate) fn add_uncovered(
+    state: &State,
+    vm: &Vm,
+    selecting: &[&StoredBackupPolicy],
+    problems: &mut Vec<BackupProblem>,
+) {
+    let mut volumes = spec_of(vm)
+        .guest_disks()
+        .filter_map(|disk| state.volume(&disk.volume));
+    if state.backups.stores.is_empty()
+        || !lacks_policy(vm, selecting)
+        || volumes.all(|volume| volume.backup_excluded)
+        || problems.iter().any(|found| found.kind == problem::UNSCHEDULED)
+    {
+        return;
+    }
+    let message = text![
+        "no active policy selects the VM; change its labels or a policy, or opt out with the label ",
+        NO_BACKUPS_LABEL
+    ];
+    let is_milder = |found: &BackupProblem| {
+        matches!(
+            found.kind.as_str(),
+            problem::DEGRADED | problem::MAINTENANCE_FAILED
+        )
+    };
+    let place = problems.iter().position(is_milder).unwrap_or(problems.len());
+    let uncovered = BackupProblem {
+        kind: problem::UNSCHEDULED.to_owned(),
+        policy: String::new(),
+        reason: Some(message.into_reason(Code::BackupStale.as_str())),
+    };
+    problems.insert(place, uncovered);
+}
+
+impl State {
+    /// Why no store holds a backup of the cluster's state that is being renewed; `None` if one does.
+    pub fn missing_cluster_backup(&self) -> Option<Reason> {
+        let receives = |store: &&BackupStore| store.cluster_backup_minutes > 0 && !store.read_only();
+        let mut stores = self.backup_stores().filter(receives).peekable();
+        let message = if self.backups.stores.is_empty() {
+            "the cluster's state is saved in no backup store; add one with `ctl backup store add`"
+        } else if stores.peek().is_none() {
+            "no backup store receives the cluster's state; run `ctl backup store set STORE --cluster-backup-minutes 60` for a writable store"
+        } else if stores.all(|store| store.cluster_backup_ms == 0) {
+            "no backup store has received the cluster's state yet; see `ctl backup store list`"
+        } else {
+            return None;
+        };
+        Some(text![message].into_reason(Code::BackupNotFound.as_str()))
     }
 }
 

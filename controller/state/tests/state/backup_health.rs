@@ -5,8 +5,8 @@ use drover_proto::v1::backup_job::Work;
 use drover_proto::v1::command::Kind;
 use drover_proto::v1::{
     BackupConsistency, BackupHealth, BackupJobResult, BackupPolicy, BackupSource, BackupStore, BackupUsage,
-    ChangeVmRequest, DeleteVmBackup, DeleteVmBackupRequest, MaintainBackups, NoteBackupStore, OperationState,
-    Reason, SuspectedDamage,
+    ChangeVmRequest, DeleteVmBackup, DeleteVmBackupRequest, MaintainBackups, NoteBackupStore,
+    NoteClusterBackup, OperationState, Reason, SetVolumeBackupRequest, SuspectedDamage,
 };
 use drover_proto::{ApiError, Code};
 use drover_state::levels::BACKUPS;
@@ -129,7 +129,8 @@ fn count_events(c: &Cluster, kind: &str, words: &str) -> usize {
         .count()
 }
 
-/// Checks that the status of vm1 has these problems, and that events have announced exactly these.
+/// Checks that the status of vm1 has these problems, and that events have announced exactly these. In a cluster without a
+/// policy, `unscheduled` has no event and is left out.
 #[track_caller]
 fn assert_problems(c: &mut Cluster, expected: &[&str]) {
     let mut kinds: Vec<String> = status(c, "vm1")
@@ -138,6 +139,7 @@ fn assert_problems(c: &mut Cluster, expected: &[&str]) {
         .map(|problem| problem.kind)
         .collect();
     kinds.dedup();
+    kinds.retain(|kind| kind != "unscheduled" || c.state.backup_policies().next().is_some());
     assert_eq!(kinds, expected);
     for kind in backup_planner::plan(&c.state, c.now_ms, true) {
         if matches!(kind, Kind::AnnounceBackupProblems(_)) {
@@ -320,6 +322,53 @@ fn vm_that_leaves_its_policy_is_unscheduled_until_that_is_confirmed() {
         c.ok(mend);
         assert_problems(&mut c, &[]);
     }
+}
+
+#[test]
+fn vm_with_a_disk_is_unscheduled_until_a_policy_selects_it_or_it_opts_out() {
+    let opt_out = Kind::ChangeVm(ChangeVmRequest {
+        vm: "vm1".into(),
+        set_labels: vec!["backup=none".into()],
+        ..ChangeVmRequest::default()
+    });
+    let exclude = Kind::SetVolumeBackup(SetVolumeBackupRequest {
+        name: "data".into(),
+        excluded: true,
+        ..SetVolumeBackupRequest::default()
+    });
+    let kinds = |c: &Cluster, vm| Vec::from_iter(status(c, vm).problems.into_iter().map(|found| found.kind));
+    for mend in [set_policy(|_| ()), opt_out, exclude] {
+        let mut c = with_vm();
+        c.ok(create_with_disks("diskless", &[]));
+        assert!(kinds(&c, "diskless").is_empty());
+        assert_eq!(kinds(&c, "vm1"), ["unscheduled"]);
+        backed_up(&mut c, "vm1");
+        assert_eq!(
+            kinds(&c, "vm1"),
+            ["unscheduled"],
+            "a manual backup is no schedule"
+        );
+        c.ok(mend);
+        assert!(kinds(&c, "vm1").is_empty());
+    }
+}
+
+#[test]
+fn cluster_says_that_its_state_is_unsaved_until_a_store_receives_it() {
+    let says = |c: &Cluster| c.state.missing_cluster_backup().unwrap().message;
+    assert!(says(&formed("prod", 1_000)).contains("ctl backup store add"));
+    let mut c = with_vm();
+    assert!(says(&c).contains("--cluster-backup-minutes"));
+    c.ok(change_store(|store| store.cluster_backup_minutes = 60));
+    assert!(says(&c).contains("yet"));
+    c.ok(Kind::NoteClusterBackup(NoteClusterBackup {
+        store: "far".into(),
+        saved_ms: c.now_ms,
+        failure: None,
+    }));
+    assert_eq!(c.state.missing_cluster_backup(), None);
+    c.ok(change_store(|store| store.cluster_backup_minutes = 0));
+    assert!(says(&c).contains("--cluster-backup-minutes"));
 }
 
 #[test]

@@ -10,9 +10,10 @@ import {
 } from "./backups";
 
 test("a failure is shown even if an older backup is good", () => {
-  const good = { last_good: {}, failure: null, maintenance_failure: null, overdue: false, problems: [] };
+  const good = { last_good: {}, failure: null, maintenance_failure: null, overdue: false, problems: [], policies: ["nightly"] };
   const reason = { code: "store_full", message: "no room" };
   expect(backupState(good).word).toBe("ok");
+  expect(backupState({ ...good, policies: [] }).word).toBe("manual");
   expect(backupState({ ...good, last_good: null }).word).toBe("no backup");
   expect(backupState({ ...good, failure: reason }).word).toBe("failed");
   expect(backupState({ ...good, maintenance_failure: reason }).tone).toBe("bad");

@@ -38,11 +38,13 @@ export function usageText(usage: BackupStatus["usage"]): string {
 }
 
 /** The most severe status of a VM's backups. */
-export function backupState(status: Standing): { tone: Tone; word: string } {
+export function backupState(status: Standing & Pick<BackupStatus, "policies">): { tone: Tone; word: string } {
   const states = problemsOf(status).map(({ kind }) => problemState(kind));
   const worst = states.find(({ tone }) => tone === "bad") ?? states[0];
   if (worst) return worst;
-  return status.last_good ? { tone: "good", word: "ok" } : { tone: "warn", word: "no backup" };
+  if (!status.last_good) return { tone: "warn", word: "no backup" };
+  // Nothing renews a backup without a policy, however old it is.
+  return status.policies.length > 0 ? { tone: "good", word: "ok" } : { tone: "off", word: "manual" };
 }
 
 /** Formats retention settings: `daily=7, monthly=12`. */

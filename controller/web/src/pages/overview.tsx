@@ -39,6 +39,11 @@ export function OverviewPage() {
       }
     >
       <Attention />
+      {clusterNow.value?.no_state_backup && (
+        <Notice tone="warn" actions={<a href="/backups">Show the stores</a>}>
+          Cluster backup: {clusterNow.value.no_state_backup.message}.
+        </Notice>
+      )}
       {clusterNow.value && hostsNow.value && hostsNow.value.length > 0 && (
         <Figures cluster={clusterNow.value} hosts={hostsNow.value} />
       )}

@@ -392,6 +392,7 @@ export const cluster: Cluster = {
   availability,
   ca_until_s: now / 1000 + 3000 * 86_400,
   renews_certificates: true,
+  no_state_backup: null,
   awaited_hosts: null,
   awaited_confirmation: null,
   shutdown: null,

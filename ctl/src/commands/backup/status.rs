@@ -78,7 +78,7 @@ pub fn has_problem(status: &BackupStatusView, kind: &str) -> bool {
     status.problems.iter().any(|problem| problem.kind == kind)
 }
 
-/// After a change of a VM's labels, warns if its scheduled backups have ended.
+/// After a change of a VM's labels, warns if it has no scheduled backups.
 pub async fn warn_if_unscheduled(session: &Session, vm: &str) {
     let statuses = try_read(session, vm, false).await.unwrap_or_default();
     let mut problems = statuses.iter().flat_map(|status| &status.problems);

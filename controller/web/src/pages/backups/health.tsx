@@ -15,7 +15,17 @@ import { announce } from "./actions";
 
 export function BackupHealth({ status }: { status: BackupStatus }) {
   const { store, usage, expires_ms, excluded } = status;
-  if (store === null) return null;
+  if (store === null) {
+    return (
+      <>
+        {status.problems.map(({ kind, reason }) => (
+          <Notice key={kind} tone={problemState(kind).tone}>
+            <strong>{problemState(kind).word}</strong>: <Because reason={reason} />
+          </Notice>
+        ))}
+      </>
+    );
+  }
   const prune = (
     <DialogButton
       little
