@@ -4,6 +4,7 @@
 
 mod access;
 mod adoption;
+mod backup_firewalls;
 mod backup_health;
 mod backup_restore_options;
 mod backup_restores;

@@ -2,12 +2,14 @@
 
 use std::collections::BTreeSet;
 
+use drover_proto::firewall::POLICY_BYTES_MAX;
 use drover_proto::v1::backup_job::Work;
 use drover_proto::v1::{
     BackedUpVm, BackupTask, CommandResponse, EndBackupTask, ExcludedDisk, MaintainBackups, Reason,
     StartBackupTask, TakeBackup, Vm, Volume,
 };
 use drover_proto::{ApiError, Code, text};
+use prost::Message;
 
 use crate::apply::{Applied, Tx, applied, bounded};
 use crate::backups::audits::{AUDIT_ATTEMPTS_MAX, choose_audit, skip_audit};
@@ -18,7 +20,7 @@ use crate::backups::tasks::{
 };
 use crate::fields::listed;
 use crate::hosts::host_name;
-use crate::levels::{BACKUP_HEALTH, COPY_RULES, KEPT_DATA, PENDING_DETACHES};
+use crate::levels::{BACKUP_HEALTH, COPY_RULES, KEPT_DATA, PENDING_DETACHES, SAVED_FIREWALLS};
 use crate::limits::{
     BACKUP_ATTEMPTS_MAX, BACKUP_RETRY_MS, OPERATION_NOTES_MAX, RESTORE_EXCUSED_ATTEMPTS_MAX,
     RESTORE_RETRY_MS_MAX, SCHEDULED_BACKUP_ATTEMPTS_MAX, VOLUMES_MAX,
@@ -69,6 +71,18 @@ fn describe_vm(state: &State, vm: &Vm, take: &mut TakeBackup) {
         // The restoring cluster decides whether the network resolves names.
         network.resolves_names = false;
     }
+    let mut firewall = state
+        .firewall_of(&spec)
+        .filter(|_| state.feature_level >= SAVED_FIREWALLS);
+    // Larger rules fit into no restored policy, and could make the description too large to be restored.
+    let firewall_rules_omitted = firewall
+        .as_ref()
+        .is_some_and(|all| all.encoded_len() > POLICY_BYTES_MAX);
+    if let Some(all) = firewall.as_mut().filter(|_| firewall_rules_omitted) {
+        for list in all.inbound.iter_mut().chain(&mut all.outbound) {
+            list.rules.clear();
+        }
+    }
     let instance_name = Some(&vm.instance_name).filter(|name| !name.is_empty());
     take.vm = Some(BackedUpVm {
         volumes: take.volumes.clone(),
@@ -81,6 +95,8 @@ fn describe_vm(state: &State, vm: &Vm, take: &mut TakeBackup) {
             false => Vec::new(),
         },
         excluded,
+        firewall,
+        firewall_rules_omitted,
         spec: Some(spec),
     });
 }

@@ -384,6 +384,8 @@ impl Tx<'_> {
     fn install_vm(&mut self, asked: &RestoreVmBackupRequest, saved: &Saved, task: &BackupTask) -> Applied {
         let name = task.restored_vm.as_str();
         let now = self.state.vm_with_uuid(&task.target).cloned();
+        // The policies of a cluster that knows the VM are newer than the backup's rules.
+        let is_foreign = self.state.backup_owner(&task.uuid).is_none();
         let mut spec = match &now {
             Some(vm) => self.spec_in_place(vm, saved)?,
             None => self.spec_of_new_vm(asked, saved, name)?,
@@ -425,6 +427,9 @@ impl Tx<'_> {
             vm.instance_ms = saved.vm.instance_ms;
             vm.instance_name.clone_from(&saved.vm.instance_name);
             self.note_moved_nics(name, now.as_ref().map_or(&saved.spec, spec_of));
+        }
+        if is_foreign {
+            notes.extend(self.restore_firewall(name, &saved.vm));
         }
         self.keep_volumes(name, |_| true);
         let message = format!(
