@@ -1,15 +1,16 @@
 //! Routes for the stores and policies of VM backups.
 
+use axum::Json;
 use drover_proto::rpc;
 use drover_proto::v1::controller_server::Controller;
 use drover_proto::v1::{
-    BackupPolicy, BackupStore, CheckBackupStoreRequest, DeleteBackupPolicyRequest, ListBackupPoliciesRequest,
-    ListBackupStoresRequest, RemoveBackupStoreRequest, UndeleteBackupStoreRequest,
+    BackupPolicy, BackupStore, CheckBackupStoreRequest, DeleteBackupPolicyRequest, ExportRecoveryKeyRequest,
+    ListBackupPoliciesRequest, ListBackupStoresRequest, RemoveBackupStoreRequest, UndeleteBackupStoreRequest,
 };
 use drover_views::requests::{BackupPolicySettings, BackupStoreSettings};
 use drover_views::{BackupPolicyView, BackupStoreView, HostChecksView, UndeletedFilesView};
-use serde::Deserialize;
-use utoipa::IntoParams;
+use serde::{Deserialize, Serialize};
+use utoipa::{IntoParams, ToSchema};
 use utoipa_axum::router::OpenApiRouter;
 use utoipa_axum::routes;
 
@@ -28,6 +29,7 @@ pub(super) fn routes() -> OpenApiRouter<Rest> {
         ))
         .routes(routes!(check_backup_store))
         .routes(routes!(undelete_backup_store))
+        .routes(routes!(export_recovery_key))
         .routes(routes!(list_backup_policies))
         .routes(routes!(
             create_backup_policy,
@@ -62,8 +64,8 @@ async fn list_backup_stores(
 
 /// Add a backup store
 ///
-/// The leader tests the store, and refuses credentials, a recovery key or settings that do not work. Save the key first: no
-/// request returns it, and without it the backups are lost with the cluster.
+/// The leader tests the store, and refuses credentials, a recovery key or settings that do not work. Keep a copy of the key
+/// outside the cluster: without it, the backups are lost with the cluster.
 #[utoipa::path(post, path = "/backup-stores/{store}", request_body = BackupStoreSettings, responses((status = 200, body = BackupStoreView)))]
 async fn add_backup_store(
     call: Call,
@@ -130,6 +132,28 @@ async fn undelete_backup_store(
 ) -> Answer<UndeletedFilesView> {
     let request = call.with(UndeleteBackupStoreRequest { name });
     answer(call.api.undelete_backup_store(request)).await
+}
+
+/// The recovery key of a backup store.
+// No `Debug`: it contains a secret.
+#[derive(Serialize, ToSchema)]
+struct ExportedRecoveryKey {
+    /// The key, in 64 hexadecimal digits. It opens all backups in the store.
+    recovery_key: String,
+}
+
+/// Export the recovery key of a backup store
+///
+/// The audit log records the export.
+#[utoipa::path(post, path = "/backup-stores/{store}/export-key", responses((status = 200, body = ExportedRecoveryKey)))]
+async fn export_recovery_key(
+    call: Call,
+    At(name): At<String>,
+    _: Input<Nothing>,
+) -> Answer<ExportedRecoveryKey> {
+    let request = call.with(ExportRecoveryKeyRequest { name });
+    let recovery_key = message(call.api.export_recovery_key(request)).await?.key;
+    Ok(Json(ExportedRecoveryKey { recovery_key }))
 }
 
 list_query! { BackupPolicyQuery of "backup-policies" {} }

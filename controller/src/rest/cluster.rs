@@ -10,7 +10,7 @@ use drover_proto::{ApiError, Code, feature_hold};
 use drover_state::Revised;
 use drover_views::requests::{MigrationPolicyChange, check_team_images_applied};
 use drover_views::{BalanceMoveView, ClusterView, PolicyView, WitnessMode};
-use serde::Deserialize;
+use serde::{Deserialize, Serialize};
 use utoipa::{IntoParams, ToSchema};
 use utoipa_axum::router::OpenApiRouter;
 use utoipa_axum::routes;
@@ -30,6 +30,7 @@ pub(super) fn routes() -> OpenApiRouter<Rest> {
         .routes(routes!(shutdown_cluster))
         .routes(routes!(start_cluster))
         .routes(routes!(set_authority))
+        .routes(routes!(export_authority))
         .routes(routes!(get_policy, change_policy))
         .routes(routes!(plan_balance))
 }
@@ -193,7 +194,7 @@ struct NewAuthority {
     certificate: String,
     /// Certificates of the CA that its predecessors have signed, in PEM: the file `ca-chain.pem`. Absent for the first CA.
     chain: Option<String>,
-    /// Private key of the CA, in PEM: the file `ca.key`. It is never returned, except in cluster backups.
+    /// Private key of the CA, in PEM: the file `ca.key`. Only an export and cluster backups return it.
     #[schema(write_only)]
     key: String,
 }
@@ -215,6 +216,35 @@ async fn set_authority(call: Call, Input(new): Input<NewAuthority>) -> Answer<Cl
         authority: Some(authority),
     };
     answer(call.api.set_authority(call.with(request))).await
+}
+
+/// The certificate authority (CA) of the cluster with its private key, as `ctl ca` stores it.
+// No `Debug`: it contains a private key.
+#[derive(Serialize, ToSchema)]
+struct ExportedAuthority {
+    /// Certificate of the CA, followed by those of its predecessors, in PEM: the file `ca.pem`.
+    certificate: String,
+    /// Certificates of the CA that its predecessors have signed, in PEM: the file `ca-chain.pem`; null for the first CA.
+    chain: Option<String>,
+    /// Private key of the CA, in PEM: the file `ca.key`. Anyone who has it can administer the cluster.
+    key: String,
+}
+
+/// Export the cluster's CA with its private key
+///
+/// With these files, `ctl ca issue` issues certificates, and `ctl ca renew` replaces the CA. The audit log records the export.
+#[utoipa::path(post, path = "/cluster/authority/export", responses((status = 200, body = ExportedAuthority)))]
+async fn export_authority(call: Call, _: Input<Nothing>) -> Answer<ExportedAuthority> {
+    let ca = message(
+        call.api
+            .export_authority(call.with(v1::ExportAuthorityRequest {})),
+    )
+    .await?;
+    Ok(Json(ExportedAuthority {
+        certificate: ca.certificate,
+        chain: Some(ca.chain).filter(|chain| !chain.is_empty()),
+        key: ca.key,
+    }))
 }
 
 /// Show the placement policy

@@ -360,6 +360,9 @@ pub const PENDING_DETACHES: u32 = 5;
 /// Backups contain a VM's firewall rules, and a cluster that does not know the VM restores them.
 pub const SAVED_FIREWALLS: u32 = 5;
 
+/// Administrators export the CA and the recovery keys, and the audit log records that.
+pub const KEY_EXPORTS: u32 = 5;
+
 /// The level that a controller needs to apply the command: the highest of its kind, its fields and their values.
 pub fn level_of(kind: &Kind) -> u32 {
     let of_values = match kind {

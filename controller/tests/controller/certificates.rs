@@ -8,6 +8,7 @@ use drover_pki::{ClusterCa, Credentials, IdentityKind, SigningRequest, controlle
 use drover_proto::Code;
 use drover_proto::v1::controller_client::ControllerClient;
 use drover_proto::v1::{self, Authority};
+use drover_state::levels::KEY_EXPORTS;
 use tonic::transport::Endpoint;
 
 pub fn entrusted(ca: &ClusterCa) -> v1::SetAuthorityRequest {
@@ -26,6 +27,48 @@ pub fn entrusted(ca: &ClusterCa) -> v1::SetAuthorityRequest {
 pub fn own(cluster: &Cluster, at: usize) -> Credentials {
     let config = cluster.files.config(at);
     Credentials::load_newest(&config.tls, &config.data_dir.join("identity"), CLUSTER).unwrap()
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn surviving_controllers_export_the_ca_only_with_an_audit_record() {
+    let mut cluster = Cluster::start(3, &crate::support::usual()).await;
+    let export = v1::ExportAuthorityRequest {};
+    until("exports are in use", || {
+        (cluster.node(1).read(drover_state::State::feature_level) >= KEY_EXPORTS).then_some(())
+    })
+    .await;
+    let mut admin = user(&cluster, 1);
+    assert!(
+        fault(admin.export_authority(export).await)
+            .message
+            .contains("ctl ca entrust")
+    );
+    admin.set_authority(entrusted(&cluster.files.ca)).await.unwrap();
+    cluster.stop(0).await;
+    cluster.leader().await;
+
+    let got = admin.export_authority(export).await.unwrap().into_inner();
+    assert_eq!(got.key, cluster.files.ca.key_pem());
+    let audit = admin.list_audit(v1::ListAuditRequest::default()).await;
+    let records = audit.unwrap().into_inner().records;
+    assert_eq!(
+        records
+            .iter()
+            .filter(|record| record.action == "ExportAuthority")
+            .count(),
+        1
+    );
+    let exported = ClusterCa::from_pem(&got.certificate, &got.chain, &got.key).unwrap();
+    let next = exported.successor().unwrap();
+    admin.set_authority(entrusted(&next)).await.unwrap();
+    let got = admin.export_authority(export).await.unwrap().into_inner();
+    assert_eq!(
+        (got.key, got.chain),
+        (next.key_pem(), next.chain_pem().to_owned())
+    );
+
+    cluster.stop(2).await;
+    assert_eq!(fault(admin.export_authority(export).await).code, Code::NoLeader);
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -56,6 +56,11 @@ pub enum CaCommand {
         /// Folder of the CA
         dir: PathBuf,
     },
+    /// Get the CA with its key from the controllers, for `issue` and `renew`; the audit log records this
+    Export {
+        /// Folder for the CA
+        dir: PathBuf,
+    },
     /// Revoke certificates; this cannot be undone
     Revoke {
         /// user/NAME, monitor/NAME or controller/NAME: all issued so far; ca: all of replaced CAs
@@ -92,12 +97,22 @@ pub async fn run(global: &Global, command: &CaCommand) -> Result<()> {
         CaCommand::Create { dir, cluster } => {
             check_vacant(dir)?;
             let ca = ClusterCa::create(cluster).map_err(ApiError::from)?;
-            save(&ca, dir, out)
+            save(&ca, dir, "created", out)
         }
         CaCommand::Renew { dir, out: folder } => {
             check_vacant(folder)?;
-            let ca = ClusterCa::load(dir).and_then(|ca| ca.successor());
-            save(&ca.map_err(ApiError::from)?, folder, out)
+            let ca = load(dir)?.successor().map_err(ApiError::from)?;
+            save(&ca, folder, "created", out)
+        }
+        CaCommand::Export { dir } => {
+            check_vacant(dir)?;
+            check_no_certificate(dir)?;
+            let client = Session::open(global).await?.client;
+            let got = client
+                .ask::<rpc::ExportAuthority>(v1::ExportAuthorityRequest {})
+                .await?;
+            let ca = ClusterCa::from_pem(&got.certificate, &got.chain, &got.key).map_err(ApiError::from)?;
+            save(&ca, dir, "exported", out)
         }
         CaCommand::Entrust { dir } => entrust(&Session::open(global).await?, dir).await,
         CaCommand::Revoke { subject, file, force } => {
@@ -134,7 +149,7 @@ pub async fn run(global: &Global, command: &CaCommand) -> Result<()> {
                 CaRole::Monitor => IdentityKind::Monitor,
             };
             check_free(folder, name)?;
-            let ca = ClusterCa::load(dir).map_err(ApiError::from)?;
+            let ca = load(dir)?;
             let files = ca.issue_to(folder, role, name).map_err(ApiError::from)?;
             out.done(
                 &files,
@@ -170,12 +185,35 @@ fn check_vacant(dir: &Path) -> Result<()> {
     Ok(())
 }
 
-fn save(ca: &ClusterCa, dir: &Path, out: Output) -> Result<()> {
+/// A folder with only a `ca.pem` belongs to an identity, such as /etc/drover. The CA's key must not be left among its files.
+fn check_no_certificate(dir: &Path) -> Result<()> {
+    if dir.join("ca.pem").exists() {
+        let message = format!(
+            "{} already contains a ca.pem; choose another folder",
+            dir.display()
+        );
+        return Err(CliError::new(Exit::Refused, "ca_exists", message));
+    }
+    Ok(())
+}
+
+/// Reads the CA. If the folder lacks its key, the error names the way to get it.
+fn load(dir: &Path) -> Result<ClusterCa> {
+    ClusterCa::load(dir).map_err(|error| {
+        let mut fault = ApiError::from(error);
+        if matches!(dir.join("ca.key").try_exists(), Ok(false)) {
+            fault.message += "; `ctl ca export FOLDER` gets the CA from the controllers";
+        }
+        fault.into()
+    })
+}
+
+fn save(ca: &ClusterCa, dir: &Path, verb: &str, out: Output) -> Result<()> {
     ca.save(dir).map_err(ApiError::from)?;
     let (cert, key) = (dir.join("ca.pem"), dir.join("ca.key"));
     let made = serde_json::json!({ "cluster_id": ca.cluster(), "ca": cert, "key": key });
     let sentence = format!(
-        "created the CA of cluster {}: {} and ca.key, which must stay secret",
+        "{verb} the CA of cluster {}: {} and ca.key, which must stay secret",
         ca.cluster(),
         cert.display()
     );

@@ -1041,6 +1041,19 @@ impl Controller for Service {
         answer(state, cluster)
     }
 
+    async fn export_authority(&self, _: Request<v1::ExportAuthorityRequest>) -> Answer<v1::Authority> {
+        let state = self.enter("export_authority", "")?;
+        let first = drover_pki::ClusterCa::create("prod").unwrap();
+        let ca = first.successor().unwrap();
+        let authority = v1::Authority {
+            certificate: ca.cert_pem().to_owned(),
+            chain: ca.chain_pem().to_owned(),
+            key: ca.key_pem(),
+            key_id: Vec::new(),
+        };
+        answer(state, authority)
+    }
+
     async fn revoke_certificates(
         &self,
         request: Request<v1::RevokeCertificatesRequest>,
@@ -1717,6 +1730,11 @@ impl Controller for Service {
         let mut state = self.enter("remove_backup_store", &request.get_ref().request_id)?;
         let store = state.backups.store.take().unwrap().store.unwrap();
         answer(state, store)
+    }
+
+    async fn export_recovery_key(&self, _: Request<v1::ExportRecoveryKeyRequest>) -> Answer<v1::RecoveryKey> {
+        let state = self.enter("export_recovery_key", "")?;
+        answer(state, v1::RecoveryKey { key: "5a".repeat(32) })
     }
 
     async fn undelete_backup_store(

@@ -28,6 +28,7 @@ mod host;
 mod image;
 mod io_limits;
 mod keep_running;
+mod key_exports;
 mod local;
 mod maintenance;
 mod maintenance_progress;

@@ -23,8 +23,8 @@ use crate::api::backups;
 use crate::api::backups::stores::STORE_TIME;
 use crate::api::ceph;
 use crate::api::cluster::{
-    admission, authority, backup, bmc, controllers, events, firewall, host_checks, hosts, load, networks,
-    notify_targets, problems, revocations, silences, tcp_measurement,
+    admission, authority, backup, bmc, controllers, events, firewall, host_checks, hosts, key_exports, load,
+    networks, notify_targets, problems, revocations, silences, tcp_measurement,
 };
 use crate::api::guests::{connect, console, forecast, guest_agent, migrations, screen, snapshots, vms};
 use crate::api::operations;
@@ -67,6 +67,7 @@ handlers! {
     RestoreCluster => call(backup::restore);
     EndRecovery => slow(backup::LEASE_WAIT_MAX).call(backup::end_recovery);
     SetAuthority => call(authority::set);
+    ExportAuthority => requiring(|_| Some(key_exports::LEVEL)).call(key_exports::authority);
     IssueAdminCertificate => call(authority::issue_admin);
     RevokeCertificates => call(revocations::revoke);
     ListRevocations => read(revocations::list);
@@ -134,6 +135,7 @@ handlers! {
     ListBackupStores => read_by(backups::settings::list_stores);
     AddBackupStore => slow(STORE_TIME).call(backups::settings::add_store);
     UndeleteBackupStore => slow(STORE_TIME).call(backups::settings::undelete);
+    ExportRecoveryKey => requiring(|_| Some(key_exports::LEVEL)).call(key_exports::recovery_key);
     CheckBackupStore => slow(STORE_TIME).call(backups::checks::check);
     ListBackupPolicies => read(backups::settings::list_policies);
     SetBackupPolicy => call(backups::settings::set_policy);

@@ -5,6 +5,7 @@
 //! | `controllers` | changes of the membership |
 //! | `backup` | backup and restore |
 //! | `authority` | issues certificates |
+//! | `key_exports` | gives administrators the CA and the recovery keys |
 //! | `revocations` | revokes certificates |
 //! | `events` | events |
 //! | `problems`, `problem_task` | the current problems; the task that renews their list |
@@ -26,6 +27,7 @@ pub(super) mod events;
 pub(super) mod firewall;
 pub(super) mod host_checks;
 pub(super) mod hosts;
+pub(super) mod key_exports;
 pub(super) mod load;
 pub(crate) mod networks;
 pub(super) mod notify_targets;

@@ -14,13 +14,20 @@ use crate::requests::subjects::{action_and_subject, vm_of_backups};
 const USER: &str = "user/";
 
 impl Tx<'_> {
-    /// Records the command if a user asked for it. Older controllers have no audit log.
+    /// Records the command if a user asked for it, or if it hands out a key or certificate. Older controllers have no audit log.
     pub(super) fn record_audit(&mut self, command: &Command, response: &CommandResponse) {
         // Controllers propose these commands for joining machines and for identity providers. Rejected commands are not
         // audited, because anybody with a used token could fill the log.
         let is_access = |kind: &Kind| match kind {
             Kind::UseJoinToken(_) | Kind::ChangeUser(_) => !self.effects.is_empty(),
-            Kind::NoteAction(note) => matches!(note.action, Some(Action::IssueAdminCertificate(_))),
+            Kind::NoteAction(note) => matches!(
+                note.action,
+                Some(
+                    Action::IssueAdminCertificate(_)
+                        | Action::ExportAuthority(_)
+                        | Action::ExportRecoveryKey(_)
+                )
+            ),
             _ => false,
         };
         let Some(kind) = command

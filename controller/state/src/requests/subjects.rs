@@ -31,6 +31,8 @@ pub fn action_and_subject(kind: &Kind) -> (&'static str, String) {
             Action::MoveController(of) => ("MoveController", format!("controller/{}", of.name)),
             Action::IssueAdminCertificate(user) => ("IssueAdminCertificate", format!("user/{user}")),
             Action::UndeleteBackupStore(name) => ("UndeleteBackupStore", format!("backup-store/{name}")),
+            Action::ExportAuthority(_) => ("ExportAuthority", String::new()),
+            Action::ExportRecoveryKey(name) => ("ExportRecoveryKey", format!("backup-store/{name}")),
             Action::StepDown(_) => ("StepDown", String::new()),
         },
         _ => (kind.name(), kind.subject()),

@@ -378,6 +378,25 @@ async fn hung_store_does_not_delay_the_cluster_backup_to_another_store() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn recovery_key_is_exported_with_an_audit_record() {
+    let cluster = cluster_with(&Arc::default()).await;
+    let (mut admin, add) = (user(&cluster, 0), add_store("a", 0));
+    admin.add_backup_store(add.clone()).await.unwrap();
+    let of = |name: &str| v1::ExportRecoveryKeyRequest { name: name.into() };
+    assert_eq!(fault(admin.export_recovery_key(of("near")).await).field, "name");
+    let exported = admin.export_recovery_key(of("far")).await.unwrap();
+    assert_eq!(exported.into_inner().key, add.recovery_key);
+    let audit = admin.list_audit(v1::ListAuditRequest::default()).await;
+    let mut records = audit.unwrap().into_inner().records;
+    assert!(!format!("{records:?}").contains(&add.recovery_key));
+    records.retain(|record| record.action == "ExportRecoveryKey");
+    assert_eq!(
+        Vec::from_iter(records.iter().map(|record| &*record.subject)),
+        ["backup-store/far"]
+    );
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn undelete_resumes_with_same_settings_and_reports_failures_last() {
     let cluster = cluster_with(&Arc::default()).await;
     let mut add = add_store("a", 0);

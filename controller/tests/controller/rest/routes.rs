@@ -222,6 +222,10 @@ async fn controllers(program: &mut Program, cluster: &Cluster, at: usize) {
     let ca = authority(&cluster.files.ca);
     let entrusted = program.done("POST /cluster/authority", &[], ca).await;
     assert_eq!(entrusted["renews_certificates"], true);
+    let exported = program
+        .done("POST /cluster/authority/export", &[], Value::Null)
+        .await;
+    assert_eq!(exported["key"], cluster.files.ca.key_pem());
     let revoked = program
         .done("POST /revocations", &[], json!({"subject": "monitor/old"}))
         .await;
@@ -590,6 +594,7 @@ async fn backups(program: &mut Program) {
         ("PATCH /backup-stores/{store}", json!({"concurrency": 2})),
         ("DELETE /backup-stores/{store}", Value::Null),
         ("POST /backup-stores/{store}/undelete", Value::Null),
+        ("POST /backup-stores/{store}/export-key", Value::Null),
         ("POST /backup-stores/{store}/check?host=host1", Value::Null),
         ("POST /backup-policies/{policy}", policy),
         ("PATCH /backup-policies/{policy}", json!({"paused": true})),

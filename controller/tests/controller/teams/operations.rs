@@ -52,7 +52,7 @@ impl Tour {
     async fn cluster(&mut self) {
         denied! { self:
             GetCluster AddController RemoveController MoveController StepDown GetBackup RestoreCluster EndRecovery
-            SetAuthority IssueAdminCertificate RevokeCertificates ListRevocations SetPolicy PlanBalance
+            SetAuthority ExportAuthority IssueAdminCertificate RevokeCertificates ListRevocations SetPolicy PlanBalance
             UpdateSettings ShutdownCluster StartCluster
             ListHosts GetHost CheckHost FenceHost ConfirmHostOff ReleaseHost CordonHost UncordonHost DrainHost AbortDrain
             RestoreHost PlanDrain SetHostLabels SetHostBmc SetHostBandwidth RemoveHost ListHostLoads GetHostLoad
@@ -63,7 +63,7 @@ impl Tour {
             Publish WithdrawPublication
             ListNotifyTargets SetNotifyTarget TestNotifyTarget RemoveNotifyTarget ListSilences SetSilence DeleteSilences
             CreateFirewallPolicy SetFirewallPolicy DeleteFirewallPolicy
-            AddBackupStore RemoveBackupStore UndeleteBackupStore DeleteVmBackup
+            AddBackupStore RemoveBackupStore UndeleteBackupStore ExportRecoveryKey DeleteVmBackup
             CheckBackupStore PruneVmBackups ProtectVmBackup SetVolumeBackup
             ListBackupPolicies SetBackupPolicy DeleteBackupPolicy
             ListUsers CreateUser ChangeUser DeleteUser LogIn ListAudit CreateJoinToken

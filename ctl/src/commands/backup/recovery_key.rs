@@ -25,6 +25,12 @@ pub fn create(path: &Path) -> Result<bool> {
     written.map_err(|error| CliError::io(format!("cannot write {}", path.display()), &error))
 }
 
+/// Writes `key` durably to a new file, readable only by its owner.
+pub fn save(path: &Path, key: &str) -> Result<()> {
+    write_new(path, &format!("{key}\n"))
+        .map_err(|error| CliError::io(format!("cannot write {}", path.display()), &error))
+}
+
 /// Writes in place, because the file may be a link or a mount point. Returns false if another process was first.
 fn fill_empty(path: &Path, text: &str) -> io::Result<bool> {
     let mut file = File::options().append(true).open(path)?;

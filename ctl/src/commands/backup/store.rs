@@ -1,6 +1,6 @@
-//! `ctl backup store add|set|list|check|remove|undelete`.
+//! `ctl backup store add|set|list|check|export-key|remove|undelete`.
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use clap::{ArgGroup, Args, Subcommand};
 use drover_proto::{ApiError, Code, rpc, v1};
@@ -12,7 +12,7 @@ use super::work::ask;
 use super::{ca_file, credentials, recovery_key};
 use crate::commands::host::check as host_check;
 use crate::commands::{Session, parse_name};
-use crate::failure::Result;
+use crate::failure::{CliError, Exit, Result};
 use crate::output::Output;
 use crate::units::{parse_bandwidth_limit, parse_bandwidth_limit_kib};
 
@@ -36,6 +36,13 @@ pub enum StoreCommand {
         /// Test only from this host
         #[arg(long)]
         host: Option<String>,
+    },
+    /// Write a store's recovery key to a new file; the audit log records this
+    ExportKey {
+        /// Name of the store
+        name: String,
+        /// File for the key
+        file: PathBuf,
     },
     /// Remove a store from the cluster; its contents stay
     #[command(alias = "rm", alias = "delete")]
@@ -190,6 +197,7 @@ pub async fn run(session: &Session, command: StoreCommand) -> Result<()> {
             Ok(())
         }
         StoreCommand::Check { name, host } => check(session, &name, host).await,
+        StoreCommand::ExportKey { name, file } => export_key(session, name, &file).await,
         StoreCommand::Remove { name } => {
             let request_id = String::new();
             let request = v1::RemoveBackupStoreRequest { request_id, name };
@@ -268,6 +276,22 @@ async fn add(session: &Session, args: AddArgs) -> Result<()> {
     session
         .out
         .done(&view, &format!("store {} added{advice}", view.name))
+}
+
+async fn export_key(session: &Session, name: String, file: &Path) -> Result<()> {
+    if file.exists() {
+        let message = format!("{} already exists; choose another file", file.display());
+        return Err(CliError::new(Exit::Refused, "file_exists", message));
+    }
+    let request = v1::ExportRecoveryKeyRequest { name: name.clone() };
+    let exported = session.client.ask::<rpc::ExportRecoveryKey>(request).await?;
+    recovery_key::save(file, &exported.key)?;
+    let sentence = format!(
+        "wrote the recovery key of store {name} to {}; keep it secret, and outside the cluster",
+        file.display()
+    );
+    let made = serde_json::json!({ "store": name, "file": file.to_string_lossy() });
+    session.out.done(&made, &sentence)
 }
 
 async fn undelete(session: &Session, name: String) -> Result<()> {

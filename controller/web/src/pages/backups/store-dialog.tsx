@@ -126,8 +126,7 @@ export function StoreDialog({ store, onClose }: { store: BackupStore | null; onC
       )}
       {usesNewKey && (
         <Notice tone="warn" actions={<Button onClick={saveKey}>Download the key</Button>}>
-          Keep the key outside the cluster. Without it, the backups are lost with the cluster. It cannot be
-          shown again.
+          Keep the key outside the cluster. Without it, the backups are lost with the cluster.
         </Notice>
       )}
       {!store && !usesNewKey && <FileField label="Key file" onValue={setKeyFile} />}

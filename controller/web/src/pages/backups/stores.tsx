@@ -6,6 +6,7 @@ import { forbidden } from "../../api/session";
 import { backupStores } from "../../api/sources";
 import type { BackupStore } from "../../api/types";
 import { usageText } from "../../lib/backups";
+import { download } from "../../lib/download";
 import { counted } from "../../lib/format";
 import { useAction } from "../../parts/action";
 import { Button } from "../../parts/button";
@@ -55,6 +56,19 @@ function Line({ store }: { store: BackupStore }) {
     touch("backups/");
     say(`Recovered ${counted(files, "file")}${incomplete ? "; repeat this for the rest" : ""}`);
   };
+  const exportKey = async () => {
+    const { recovery_key } = await change("POST", "/backup-stores/{store}/export-key", { path });
+    download(`${name}-recovery.key`, new Blob([`${recovery_key}\n`]));
+  };
+  const confirmExport = (close: () => void) => (
+    <Confirm
+      title={`Export the recovery key of ${name}?`}
+      submit="Download the key"
+      loses="The key opens all backups in the store, and cannot be changed. The audit log records the export."
+      onSubmit={exportKey}
+      onClose={close}
+    />
+  );
   const remove = async () => {
     await change("DELETE", "/backup-stores/{store}", { path });
     touch("backup-store/");
@@ -119,6 +133,9 @@ function Line({ store }: { store: BackupStore }) {
           dialog={(close) => <StoreDialog store={store} onClose={close} />}
         >
           Change
+        </DialogButton>
+        <DialogButton little look="quiet" label={`Export the key of ${name}`} why={why} dialog={confirmExport}>
+          Key
         </DialogButton>
         <DialogButton little look="quiet" label={`Remove ${name}`} why={why} dialog={confirm}>
           Remove
