@@ -20,7 +20,7 @@ CTL = Path(os.environ.get("DROVER_CTL", TARGET / "chaos-bin/ctl")).absolute()
 USER = "ada"
 PASSWORD = "correct horse battery"
 # A guest that takes little of the machine.
-PROBE = {"kernel": "probe", "memory_mib": 32, "cmdline": "own=4M rate=200 hz=100"}
+PROBE = {"kernel": "probe", "memory_mib": 32, "cmdline": "own=4M rate=200 hz=100", "restart": "never"}
 
 # Ends the cluster when it reads a line, or when the tests were killed and their end of the pipe is closed.
 # A `ctl dev up` may go on for a while then.

@@ -354,16 +354,17 @@ impl Config {
     }
 
     /// The settings of a new cluster.
-    pub fn settings(&self) -> Option<v1::Settings> {
-        let settings = self.settings.as_ref()?;
+    pub fn settings(&self) -> v1::Settings {
+        let unset = SettingsConfig::default();
+        let settings = self.settings.as_ref().unwrap_or(&unset);
         let default = drover_state::default_settings();
         let lease_ms = settings.lease_ms.unwrap_or(default.lease_ms);
+        let margin_ms = settings.drift_margin_ms.filter(|ms| *ms != 0);
         // A default that does not fit the lease is left out (0); the cluster then derives the value from the lease.
-        let margin_ms = Some(default.drift_margin_ms).filter(|ms| *ms > lease_ms / 1_000);
         let heartbeat_ms = Some(default.heartbeat_ms).filter(|ms| *ms <= lease_ms / 2);
-        Some(v1::Settings {
+        v1::Settings {
             lease_ms,
-            drift_margin_ms: settings.drift_margin_ms.or(margin_ms).unwrap_or(0),
+            drift_margin_ms: margin_ms.unwrap_or_else(|| drover_state::default_drift_margin_ms(lease_ms)),
             heartbeat_ms: settings.heartbeat_ms.or(heartbeat_ms).unwrap_or(0),
             max_downtime_ms: settings.max_downtime_ms.unwrap_or(default.max_downtime_ms),
             prepare_timeout_ms: settings.prepare_timeout_ms.unwrap_or(default.prepare_timeout_ms),
@@ -376,7 +377,7 @@ impl Config {
             team_images: false,
             fence_after_ms: 0,
             migration_policy: None,
-        })
+        }
     }
 
     /// Raft's timing.

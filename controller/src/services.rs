@@ -103,7 +103,7 @@ impl Services {
             only_joins: config.join,
             members: config.peers(),
             cluster_id: config.cluster_id.clone(),
-            settings: config.settings(),
+            settings: Some(config.settings()),
             tuning: config.tuning(),
             credentials: credentials.clone(),
             store,

@@ -63,11 +63,11 @@ impl Reboots {
     }
 
     /// Handles a guest reset or crash. Returns whether the guest now waits for a reboot; otherwise its run ends. A
-    /// guest waits only if the cluster would restart it, which after a crash requires a lease.
-    pub fn on_guest_end(&mut self, cause: &ApiError, has_lease: bool, now_ns: u64) -> bool {
+    /// guest waits only if the cluster would restart it.
+    pub fn on_guest_end(&mut self, cause: &ApiError, restarts_after_crash: bool, now_ns: u64) -> bool {
         let starts_again = match cause.code {
             Code::GuestReset => true,
-            Code::GuestPanicked | Code::GuestHung | Code::GuestTripleFault => has_lease,
+            Code::GuestPanicked | Code::GuestHung | Code::GuestTripleFault => restarts_after_crash,
             _ => false,
         };
         let waits = starts_again && self.answered_ns.is_some() && !self.is_active();
@@ -189,7 +189,7 @@ mod tests {
 
     #[test]
     fn only_restartable_guests_wait_for_a_reboot() {
-        for (code, with_lease, without_lease) in [
+        for (code, if_restarted, if_left) in [
             (Code::GuestReset, true, true),
             (Code::GuestPanicked, true, false),
             (Code::GuestHung, true, false),
@@ -197,14 +197,14 @@ mod tests {
             (Code::GuestKvmFailure, false, false),
             (Code::DiskUnusable, false, false),
         ] {
-            let waits = |has_lease, requested_ns| {
+            let waits = |restarts, requested_ns| {
                 let mut reboots = Reboots::default();
                 answered(&mut reboots, requested_ns);
-                reboots.on_guest_end(&cause(code), has_lease, 100)
+                reboots.on_guest_end(&cause(code), restarts, 100)
             };
             assert_eq!(
                 (waits(true, Some(1)), waits(false, Some(1))),
-                (with_lease, without_lease)
+                (if_restarted, if_left)
             );
             assert!(!waits(true, None), "{code:?} under an older agent");
         }

@@ -44,6 +44,8 @@ pub struct RunPermission {
     phase: Phase,
     deadline_ns: u64,
     without_lease: bool,
+    /// Whether the newest grant asks for a restart after a crash, although the VM needs no lease.
+    restarts_without_lease: bool,
     /// The highest revision of the lease policy in any grant.
     lease_revision: u64,
 }
@@ -56,6 +58,7 @@ impl RunPermission {
             phase: Phase::Waiting,
             deadline_ns: 0,
             without_lease: false,
+            restarts_without_lease: false,
             lease_revision: 0,
         }
     }
@@ -67,6 +70,7 @@ impl RunPermission {
             phase: Phase::Incoming,
             deadline_ns: 0,
             without_lease: false,
+            restarts_without_lease: false,
             lease_revision: 0,
         }
     }
@@ -88,6 +92,11 @@ impl RunPermission {
     /// Whether the VM may run without a lease.
     pub fn without_lease(&self) -> bool {
         self.without_lease
+    }
+
+    /// Whether the cluster restarts the VM after a crash of its guest. It restarts every VM that has a lease.
+    pub fn restarts_after_crash(&self) -> bool {
+        !self.without_lease || self.restarts_without_lease
     }
 
     /// Whether the vCPUs may execute at `now_ns`.
@@ -130,7 +139,7 @@ impl RunPermission {
         }
     }
 
-    /// Applies a grant: a lease until its deadline, or an unlimited permission if `without_lease` is set. The deadline
+    /// Applies a grant: a lease until its deadline, or an unlimited permission if the VM needs no lease. The deadline
     /// never moves back. Rejects a grant for another epoch, and any grant before an incoming VMM is ready, since no
     /// grant can exist before the hand-over is committed.
     ///
@@ -168,13 +177,15 @@ impl RunPermission {
         }
         // Older agents send no revision.
         let revision = grant.lease_revision.unwrap_or(self.lease_revision);
+        let without_lease = grant.without_lease || grant.restarts_without_lease;
         if revision > self.lease_revision {
             self.lease_revision = revision;
-            self.without_lease &= grant.without_lease;
+            self.without_lease &= without_lease;
         }
         if grant.deadline_boottime_ns >= self.deadline_ns {
             self.deadline_ns = grant.deadline_boottime_ns;
-            self.without_lease = grant.without_lease && revision == self.lease_revision;
+            self.without_lease = without_lease && revision == self.lease_revision;
+            self.restarts_without_lease = grant.restarts_without_lease;
         }
         Ok(())
     }
@@ -271,8 +282,7 @@ mod tests {
             epoch,
             deadline_boottime_ns,
             without_lease,
-            lease_revision: None,
-            requested_boottime_ns: None,
+            ..GrantRequest::default()
         }
     }
 
@@ -455,6 +465,29 @@ mod tests {
         // A delayed grant with an earlier deadline does not lift the lease requirement.
         permission.grant(&grant(EPOCH, 150, true)).unwrap();
         assert!(!permission.may_run(200));
+    }
+
+    #[test]
+    fn a_vm_can_restart_after_crashes_without_a_lease() {
+        let restarting = |deadline, revision| GrantRequest {
+            restarts_without_lease: true,
+            lease_revision: Some(revision),
+            ..grant(EPOCH, deadline, false)
+        };
+        let mut permission = RunPermission::new_cold_start(EPOCH);
+        permission.grant(&grant(EPOCH, 100, true)).unwrap();
+        assert!(!permission.restarts_after_crash());
+        permission.grant(&restarting(200, 1)).unwrap();
+        assert!(permission.may_run(1_000_000) && permission.restarts_after_crash());
+
+        let leased = GrantRequest {
+            lease_revision: Some(2),
+            ..grant(EPOCH, 300, false)
+        };
+        permission.grant(&leased).unwrap();
+        permission.grant(&restarting(400, 1)).unwrap();
+        assert!(!permission.may_run(400), "the cluster may rely on the lease");
+        assert!(permission.restarts_after_crash());
     }
 
     #[test]

@@ -38,10 +38,11 @@ pub fn is_passing(code: Code) -> bool {
 
 /// Whether the VM produces no more output until a user starts it.
 pub fn has_ended(vm: &Vm) -> bool {
-    let restarts = vm
-        .spec
-        .as_ref()
-        .is_some_and(|spec| spec.restart() == RestartPolicy::OnFailure);
+    let restarts = vm.spec.as_ref().is_some_and(|spec| match spec.restart() {
+        RestartPolicy::OnFailure => true,
+        RestartPolicy::Auto => vm.next_start_ms != 0,
+        RestartPolicy::Never | RestartPolicy::Unspecified => false,
+    });
     match vm.state() {
         VmState::Stopped => true,
         VmState::Failed => !(restarts && vm.desired_running),

@@ -1,6 +1,7 @@
 //! Everything that crosses a process boundary: gRPC messages and services, save-state, the replicated log's
 //! entries, and the stable error codes. The `.proto` files are append-only.
 
+mod availability;
 pub mod backup_file;
 pub mod backups;
 pub mod boot;

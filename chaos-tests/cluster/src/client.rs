@@ -307,11 +307,15 @@ impl Client {
         })
     }
 
-    /// Creates a VM and, with `start`, starts it.
+    /// Creates a VM and, with `start`, starts it. Without a policy the VM is never restarted, so that a test sees its failure.
     pub fn create_vm(&self, spec: &VmSpec, start: bool) -> Result<Vm, ApiError> {
+        let mut spec = spec.clone();
+        if spec.restart == 0 {
+            spec.set_restart(RestartPolicy::Never);
+        }
         let request = CreateVmRequest {
             request_id: request_id(),
-            spec: Some(spec.clone()),
+            spec: Some(spec),
             start,
         };
         self.call(&request, |mut client, request| async move {

@@ -297,8 +297,11 @@ impl Cluster {
             true => hosts.iter().map(|host| host.dir.join("data")).collect(),
             false => Vec::new(),
         };
-        let at_most_one_runner =
-            AtMostOneRunner::start(data, Duration::from_millis(settings.drift_margin_ms))?;
+        let margin_ms = match settings.drift_margin_ms {
+            0 => Settings::default().drift_margin_ms,
+            margin_ms => margin_ms,
+        };
+        let at_most_one_runner = AtMostOneRunner::start(data, Duration::from_millis(margin_ms))?;
         let runtime = tokio::runtime::Builder::new_current_thread()
             .enable_all()
             .build()?;

@@ -22,7 +22,7 @@ use crate::server::Server;
 use crate::shape::{HostShape, Shape};
 use crate::{pools, storage};
 
-/// Clocks run at most this much fast or slow. The default margin of a lease allows 10 % between two machines.
+/// Clocks run at most this much fast or slow. Below feature level 5, the margin of a changed lease allows 10 % between two machines.
 const DRIFT_PPM_MAX: u64 = 30_000;
 /// Interval at which [`until`] looks.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);

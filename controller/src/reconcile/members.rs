@@ -1,4 +1,5 @@
-//! Records the controllers' IP addresses in the state, so that those addresses are never assigned to VMs.
+//! Records the controllers' IP addresses in the state, so that those addresses are never assigned to VMs, and whether
+//! guests with a lease would depend on one controller's machine.
 
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
@@ -6,9 +7,10 @@ use std::time::Duration;
 use drover_proto::v1::command::Kind;
 use drover_proto::v1::{ControllerSecondIp, NoteControllers};
 use drover_state::State;
-use drover_state::levels::{NETWORKS, SECOND_LINKS};
+use drover_state::levels::{NETWORKS, OWN_HOST_RESTARTS, SECOND_LINKS};
 
 use super::{Clock, Reconciler};
+use crate::api::memory::availability::has_vital_machine;
 use crate::consensus::{Consensus, Peer};
 
 pub(super) struct Members {
@@ -26,11 +28,12 @@ impl Reconciler for Members {
     const PERIOD: Duration = Duration::from_secs(5);
 
     fn plan(&mut self, state: &State, _now: Clock) -> Vec<Kind> {
-        plan(&self.consensus.peers(), &self.consensus.second_ips(), state)
+        let (peers, voters) = (self.consensus.peers(), self.consensus.voting_peers());
+        plan(&peers, &voters, &self.consensus.second_ips(), state)
     }
 }
 
-fn plan(peers: &[Peer], second_ips: &[ControllerSecondIp], state: &State) -> Vec<Kind> {
+fn plan(peers: &[Peer], voters: &[Peer], second_ips: &[ControllerSecondIp], state: &State) -> Vec<Kind> {
     // Skip host names: they may resolve to another address later.
     let ip = |peer: &Peer| {
         peer.addr
@@ -48,10 +51,15 @@ fn plan(peers: &[Peer], second_ips: &[ControllerSecondIp], state: &State) -> Vec
     }
     addresses.sort_unstable();
     addresses.dedup();
-    if state.feature_level() < NETWORKS || state.controllers() == addresses {
+    let has_vital_machine = state.feature_level() >= OWN_HOST_RESTARTS && has_vital_machine(state, voters);
+    let is_known = state.controllers() == addresses && state.has_vital_machine() == has_vital_machine;
+    if state.feature_level() < NETWORKS || is_known {
         return Vec::new();
     }
-    vec![Kind::NoteControllers(NoteControllers { addresses })]
+    vec![Kind::NoteControllers(NoteControllers {
+        addresses,
+        has_vital_machine,
+    })]
 }
 
 #[cfg(test)]
@@ -59,7 +67,7 @@ mod tests {
     use drover_proto::v1::RaiseFeatureLevel;
 
     use super::*;
-    use crate::reconcile::tests_support::{apply, cluster};
+    use crate::reconcile::tests_support::{apply, cluster, cluster_with_witnesses};
 
     #[test]
     fn controller_addresses_are_recorded_only_when_they_change() {
@@ -75,7 +83,7 @@ mod tests {
             peer(3, "c3.lan:7001"),
         ];
         assert_eq!(
-            plan(&peers, &[], &state),
+            plan(&peers, &peers, &[], &state),
             [],
             "older controllers know no such entry"
         );
@@ -84,12 +92,48 @@ mod tests {
             Kind::RaiseFeatureLevel(RaiseFeatureLevel { level: NETWORKS }),
         );
         for expected in [["10.0.0.2", "10.0.0.3"], ["10.0.0.2", "10.0.0.9"]] {
-            let commands = plan(&peers, &[], &state);
+            let commands = plan(&peers, &peers, &[], &state);
             assert_eq!(commands.len(), 1);
             apply(&mut state, commands[0].clone());
             assert_eq!(state.controllers(), expected);
-            assert_eq!(plan(&peers, &[], &state), []);
+            assert_eq!(plan(&peers, &peers, &[], &state), []);
             peers[0].addr = "10.0.0.9:7001".to_owned();
+        }
+    }
+
+    #[test]
+    fn a_machine_is_vital_if_both_majorities_depend_on_it() {
+        let is_vital = |state: &mut State, machines: &[u8]| {
+            let peer = |(id, machine): (u64, &u8)| Peer {
+                id,
+                name: format!("c{id}"),
+                addr: format!("10.0.0.{machine}:{}", 7000 + id),
+            };
+            let peers: Vec<Peer> = (1..).zip(machines).map(peer).collect();
+            for command in plan(&peers, &peers, &[], state) {
+                apply(state, command);
+            }
+            assert_eq!(plan(&peers, &peers, &[], state), []);
+            state.has_vital_machine()
+        };
+        let (mut plain, mut witnessed) = (cluster(), cluster_with_witnesses());
+        assert!(
+            !is_vital(&mut plain, &[1]),
+            "older controllers know no such field"
+        );
+        for state in [&mut plain, &mut witnessed] {
+            let level = OWN_HOST_RESTARTS;
+            apply(state, Kind::RaiseFeatureLevel(RaiseFeatureLevel { level }));
+        }
+        for (machines, expected) in [
+            (&[1][..], true),
+            (&[1, 2], true),
+            (&[1, 2, 3], false),
+            (&[1, 1, 2], true),
+            (&[1, 1, 2, 2, 3], false),
+        ] {
+            assert_eq!(is_vital(&mut plain, machines), expected, "{machines:?}");
+            assert!(!is_vital(&mut witnessed, machines), "{machines:?}");
         }
     }
 
@@ -101,9 +145,9 @@ mod tests {
             second_ip: ip.to_owned(),
             ..ControllerSecondIp::default()
         });
-        let command = plan(&[], &second_ips, &state).remove(0);
+        let command = plan(&[], &[], &second_ips, &state).remove(0);
         apply(&mut state, command);
         assert_eq!(state.controllers(), ["10.1.0.2"]);
-        assert_eq!(plan(&[], &second_ips, &state), []);
+        assert_eq!(plan(&[], &[], &second_ips, &state), []);
     }
 }

@@ -270,6 +270,12 @@ pub const NETWORK_OPTIONS: u32 = 3;
 /// Compressed images and disk images of other hypervisors are rejected as kernels, although they are valid images.
 pub const CONVERTED_IMAGES: u32 = 2;
 
+/// The restart policy `auto`. A VM that cannot fail over runs without a lease, and still restarts on its own host.
+pub const OWN_HOST_RESTARTS: u32 = 5;
+
+/// A request that sets the lease makes the drift margin cover chrony's default slew rate.
+pub const SLEW_MARGINS: u32 = 5;
+
 /// Keepers extend leases through witnesses. A host in contact only with witnesses is unreachable, and can be fenced.
 pub const WITNESSES: u32 = 3;
 

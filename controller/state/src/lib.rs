@@ -72,14 +72,15 @@ pub use requests::subjects::action_and_subject;
 pub use requests::validate::export;
 pub use scheduling::affinity::{broken_rule_texts, broken_rules, group_members, rules_of_clone};
 pub use scheduling::failover::{failover_obstacle, vms_without_failover};
+pub use scheduling::staying_down::vms_staying_down;
 pub use scheduling::vm_moves::preview_vm_move;
 pub use state::codec::DecodeError;
 pub use state::collections::rows_visited;
 pub use state::dependents::{check_image_unused, snapshot_reads};
 pub use state::references::broken_references;
 pub use state::{
-    State, Usage, content_to_fill, default_settings, epoch_of, host_of, is_committed, is_ended, is_importing,
-    migration_number, occupies, snapshot_number,
+    State, Usage, content_to_fill, default_drift_margin_ms, default_settings, epoch_of, host_of,
+    is_committed, is_ended, is_importing, migration_number, occupies, snapshot_number,
 };
 pub use storage::images::{download_name, image_on, image_problem, is_compressed, is_disk_kind, is_download};
 pub use storage::pool_scan::{adoption_target, check_adoption, check_data_free, pool_entries};

@@ -80,10 +80,8 @@ async fn moved(session: &Session, begun: &VolumeView, deadline: Deadline) -> Res
     session.client.volume_again(begun).await
 }
 
-pub(super) fn highly_available_spec(vm: &v1::Vm) -> Option<&v1::VmSpec> {
-    vm.spec
-        .as_ref()
-        .filter(|spec| spec.restart() == v1::RestartPolicy::OnFailure)
+fn highly_available_spec(vm: &v1::Vm) -> Option<&v1::VmSpec> {
+    vm.spec.as_ref().filter(|spec| spec.restart().restarts())
 }
 
 /// [`warn_of_failover_obstacle`] for the response to a change, which lacks the obstacle.
@@ -94,17 +92,21 @@ pub async fn warn_if_no_failover(session: &Session, vm: &v1::Vm) {
     }
 }
 
-/// Warns if the VM is highly available, but no other host could start it.
+/// Says so if the VM is restarted after a failure, but no other host would start it.
 pub async fn warn_of_failover_obstacle(session: &Session, vm: &v1::Vm) {
     let Some(spec) = highly_available_spec(vm) else {
         return;
     };
     if let Some(why) = &vm.no_failover {
-        let warning = format!("warning: {} cannot fail over: {}", spec.name, why.message);
-        return session.out.note(&warning);
+        return session.out.note(&match spec.restart() {
+            v1::RestartPolicy::Auto => {
+                format!("{} restarts only on its own host: {}", spec.name, why.message)
+            }
+            _ => format!("warning: {} cannot fail over: {}", spec.name, why.message),
+        });
     }
     // Older controllers report no obstacle.
-    if spec.disks.is_empty() {
+    if spec.disks.is_empty() || spec.restart() == v1::RestartPolicy::Auto {
         return;
     }
     let volumes = session.client.volumes().await.unwrap_or_default();

@@ -1,6 +1,8 @@
 //! Tables of the cluster and its controllers.
 
-use drover_views::{AvailabilityView, ClusterView, MemberView, UndecidedHostView, WitnessView};
+use drover_views::{
+    AvailabilityView, ClusterView, MemberView, UndecidedHostView, VmsStayingDownView, WitnessView,
+};
 
 use super::cell::{addresses, dash};
 use crate::output::{Detailed, Tabular};
@@ -88,13 +90,11 @@ impl Detailed for ClusterView {
             fields.push(("restore", awaited.message.clone()));
         }
         if self.spare_known {
-            let all = || {
-                "all VMs could restart after the loss of the largest host, unless they are bound to it"
-                    .to_owned()
-            };
+            let all = || "the other hosts have the capacity for the VMs of the largest host".to_owned();
             let spare = self.no_spare.as_ref().map_or_else(all, |why| why.message.clone());
             fields.push(("spare", spare));
         }
+        fields.extend(labelled("stay down", staying_down_lines(&self.staying_down)));
         if let Some(why) = &self.no_failover {
             fields.push(("failover", why.message.clone()));
         }
@@ -102,6 +102,17 @@ impl Detailed for ClusterView {
         fields.extend((self.no_state_backup.as_ref()).map(|why| ("backup", why.message.clone())));
         fields
     }
+}
+
+/// The number of VMs that would stay down after the loss of their host, then a line for each reason.
+fn staying_down_lines(groups: &[VmsStayingDownView]) -> Vec<String> {
+    let summary = match groups.iter().map(|group| u64::from(group.vms)).sum::<u64>() {
+        0 => return Vec::new(),
+        1 => "1 running VM would stay down after the loss of its host".to_owned(),
+        count => format!("{count} running VMs would stay down after the loss of their host"),
+    };
+    let reasons = groups.iter().map(VmsStayingDownView::line);
+    std::iter::once(summary).chain(reasons).collect()
 }
 
 fn witness_fields(found: &AvailabilityView) -> Vec<(&'static str, String)> {
@@ -213,6 +224,34 @@ mod tests {
     use drover_proto::v1;
 
     use super::*;
+
+    #[test]
+    fn the_status_counts_the_vms_that_would_stay_down() {
+        let group = |obstacle: v1::FailoverObstacle, vms, name: &str| v1::VmsStayingDown {
+            obstacle: obstacle.into(),
+            vms,
+            names: vec![name.to_owned()],
+        };
+        let cluster = v1::Cluster {
+            staying_down: vec![
+                group(v1::FailoverObstacle::LocalVolume, 3, "db"),
+                group(v1::FailoverObstacle::RestartNever, 1, "old"),
+            ],
+            ..Default::default()
+        };
+        let fields = ClusterView::from(cluster).fields();
+        let at = fields
+            .iter()
+            .position(|(label, _)| *label == "stay down")
+            .unwrap();
+        assert!(fields[at].1.starts_with("4 running VMs would stay down"));
+        assert!(
+            fields[at + 1]
+                .1
+                .starts_with("db and 2 more: a volume is in a local pool")
+        );
+        assert!(fields[at + 2].1.starts_with("old: the restart policy is never"));
+    }
 
     #[test]
     fn the_status_says_which_witness_does_not_answer() {

@@ -242,3 +242,14 @@ fn a_busy_controller_is_heard_late_and_asked_only_once() {
     assert!(ctl.wait().unwrap().success());
     assert_eq!(fake.calls("list_vms"), 1);
 }
+
+#[test]
+fn the_result_says_why_a_vm_restarts_only_on_its_own_host() {
+    let fake = with_vm1(v1::Vm {
+        no_failover: Some(ApiError::new(Code::NoHostFits, "only one host has volume root").into()),
+        ..vm("vm1", VmState::Running)
+    });
+    fake.state().feature_level = 5;
+    let words = "vm1 restarts only on its own host: only one host has volume root";
+    assert_says(&fake, "vm set vm1 --restart auto", 0, words);
+}

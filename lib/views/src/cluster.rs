@@ -6,6 +6,7 @@ use utoipa::ToSchema;
 
 use crate::availability::AvailabilityView;
 use crate::enums::view_enum;
+use crate::failover::VmsStayingDownView;
 use crate::migration_policy::MigrationPolicyView;
 use crate::reason::ReasonView;
 use crate::wire::some;
@@ -37,6 +38,9 @@ pub struct ClusterView {
     /// Names the highly available VMs that no other host could start, and why; null if there are none, or if `spare_known`
     /// is false.
     pub no_failover: Option<ReasonView>,
+    /// Running VMs that would stay down after the loss of their host, grouped by the reason; empty if there are none, or if
+    /// `spare_known` is false.
+    pub staying_down: Vec<VmsStayingDownView>,
     /// Witnesses, and warnings about failover; null if the controller is too old to report them.
     pub availability: Option<AvailabilityView>,
     /// Time at which the CA certificate expires, and all other certificates with it, in Unix seconds; null if unknown.
@@ -277,6 +281,7 @@ impl From<v1::Cluster> for ClusterView {
             no_spare: ReasonView::from_proto(cluster.no_spare),
             spare_known: cluster.spare_known,
             no_failover: ReasonView::from_proto(cluster.no_failover),
+            staying_down: cluster.staying_down.into_iter().map(Into::into).collect(),
             availability: cluster.availability.map(AvailabilityView::from),
             ca_until_s: some(cluster.ca_until_s),
             renews_certificates: cluster.renews_certificates,

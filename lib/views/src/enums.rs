@@ -160,7 +160,7 @@ mod tests {
         assert_words::<OnStuck>("fail wait stop");
         assert_words::<PlacementRuleKind>("together apart on");
         assert_words::<Priority>("low normal high");
-        assert_words::<RestartPolicy>("never on-failure");
+        assert_words::<RestartPolicy>("never on-failure auto");
         assert_words::<Role>("viewer vm-user operator admin");
         assert_words::<SnapshotPhase>("creating ready failed deleting unspecified");
         assert_words::<UpgradeOutcome>("upgraded up-to-date aborted refused would-upgrade not-tried");

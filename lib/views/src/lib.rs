@@ -15,6 +15,7 @@ mod crash;
 mod drain;
 mod enums;
 mod event;
+mod failover;
 mod firewall;
 mod forecast;
 mod guest;
@@ -81,6 +82,7 @@ pub use drain::{
 };
 pub use drover_proto::convergence_advice;
 pub use event::EventView;
+pub use failover::{FailoverObstacle, FailoverObstacleView, VmsStayingDownView};
 pub use firewall::{
     FirewallExplanationView, FirewallForwardView, FirewallOverlapView, FirewallPathView, FirewallPolicyView,
     FirewallRuleView, FirewallStatusView, FirewallVerdictView,

@@ -7,6 +7,7 @@ use utoipa::ToSchema;
 use crate::boot::{BootDevice, BootMode};
 use crate::crash::CrashView;
 use crate::enums::view_enum;
+use crate::failover::FailoverObstacleView;
 use crate::guest::GuestView;
 use crate::io_limits::IoLimitsView;
 use crate::migration_policy::MigrationPolicyView;
@@ -62,12 +63,15 @@ pub struct VmView {
     /// Whether the VM runs without a lease. It then keeps running when its host loses the controllers, and cannot start
     /// elsewhere until the host has answered or is confirmed to be off.
     pub without_lease: bool,
+    /// Reason why the VM restarts only on its own host, and needs no lease; null if it is highly available, or is never
+    /// restarted.
+    pub own_host_only: Option<FailoverObstacleView>,
     /// Descriptions of the placement rules that the VM's host violates. Computed only when a single VM is shown.
     pub broken_rules: Vec<String>,
     /// Port forwards to the VM, sorted by network and port. Computed only when a single VM is shown.
     pub forwards: Vec<VmForwardView>,
-    /// Reason why no other host could start this highly available VM; null if one could, or if the VM is not highly
-    /// available. Computed only when a single VM is shown.
+    /// Reason why no other host could start this VM; null if one could, or if the VM has the restart policy
+    /// `never`. Computed only when a single VM is shown.
     pub no_failover: Option<ReasonView>,
     /// Latest panic or hang of the guest; null if none is known.
     pub last_crash: Option<CrashView>,
@@ -316,6 +320,9 @@ view_enum! {
         Never | Unspecified = "never",
         /// Restart the VM on any suitable host.
         OnFailure = "on-failure",
+        /// Like `on-failure`, but restart the VM only on its own host while it writes to an NBD export, or while the loss of
+        /// one controller's machine would pause it.
+        Auto = "auto",
     }
 }
 
@@ -522,6 +529,7 @@ impl From<v1::Vm> for VmView {
             spec,
             restarts: vm.restarts,
             without_lease: vm.without_lease,
+            own_host_only: some(vm.own_host_only).map(FailoverObstacleView::from_number),
             broken_rules: vm.broken_rules,
             forwards: vm.forwards.into_iter().map(VmForwardView::from).collect(),
             no_failover: ReasonView::from_proto(vm.no_failover),

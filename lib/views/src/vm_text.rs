@@ -183,6 +183,7 @@ impl VmView {
             }
             false => "that of its host",
         };
+        let place = (self.own_host_only.as_ref()).map_or("", |_| ", only on its own host");
         let virtio = if spec.virtio_console { ", virtio" } else { "" };
         let mut rows = vec![
             ("vcpus", format!("{}{}", spec.vcpus, spec.vcpu_maximum())),
@@ -193,7 +194,10 @@ impl VmView {
             ("cmdline", spec.cmdline.clone()),
             ("cpu profile", spec.cpu_profile.clone()),
             ("cpu features", list(&self.optional_cpu_features, " ")),
-            ("restart", format!("{} ({} so far)", spec.restart, self.restarts)),
+            (
+                "restart",
+                format!("{}{place} ({} so far)", spec.restart, self.restarts),
+            ),
             ("autostart", if spec.autostart { "yes" } else { "no" }.to_owned()),
             ("priority", spec.priority.to_string()),
             ("lease", lease.to_owned()),

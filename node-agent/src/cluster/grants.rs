@@ -26,7 +26,9 @@ pub struct Grants {
 pub struct LeaseTerms {
     /// The VM continues to run without further grants.
     pub without_lease: bool,
-    /// The revision of `without_lease`.
+    /// The VM needs no lease, and is restarted after a crash. See [`GrantRequest::restarts_without_lease`].
+    pub restarts_without_lease: bool,
+    /// The revision of the need for a lease.
     pub revision: u64,
 }
 
@@ -45,6 +47,7 @@ impl LeaseTerms {
             epoch,
             deadline_boottime_ns,
             without_lease: self.without_lease && revision >= highest_revision,
+            restarts_without_lease: self.restarts_without_lease && revision >= highest_revision,
             lease_revision: Some(revision),
             requested_boottime_ns: None,
         }
@@ -72,6 +75,7 @@ impl Grants {
                 .map(|vm| {
                     let terms = LeaseTerms {
                         without_lease: vm.without_lease,
+                        restarts_without_lease: vm.restarts_without_lease,
                         revision: vm.lease_revision,
                     };
                     ((vm.vm, vm.epoch), terms)

@@ -487,6 +487,7 @@ impl Rules {
             epoch: info.epoch,
             deadline_boottime_ns: deadline_ns,
             without_lease: false,
+            restarts_without_lease: false,
             lease_revision: None,
             requested_boottime_ns: None,
         })

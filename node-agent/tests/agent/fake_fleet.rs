@@ -309,6 +309,7 @@ impl Fleet for FakeFleet {
                 vm,
                 epoch,
                 without_lease: script.terms.without_lease,
+                restarts_without_lease: false,
                 lease_revision: script.terms.revision,
             })
             .collect();

@@ -111,6 +111,7 @@ pub async fn older_terms_with_a_later_deadline_do_not_revoke_a_lease() {
     let runs_without_lease = async |without_lease, revision| {
         let terms = LeaseTerms {
             without_lease,
+            restarts_without_lease: false,
             revision,
         };
         world.fleet.say(|script| script.terms = terms);

@@ -1,6 +1,6 @@
 //! What a guest's panic or hang leads to, and the NMI button.
 //!
-//! | | with a lease | without one |
+//! | | a VM that the cluster restarts | any other |
 //! | --- | --- | --- |
 //! | panic | the run fails with `guest_panicked` | the run continues |
 //! | expired watchdog | the run fails with `guest_hung` | a reset |
@@ -122,11 +122,11 @@ impl Machine {
         if devices.has_described_panic() {
             core.crashes.record(CrashKind::Panic, &self.console);
         }
-        let end = match (alarm, core.permission.without_lease()) {
-            (None, _) | (Some(Alarm::Panicked), true) => return,
-            (Some(Alarm::Panicked), false) => panicked(),
-            (Some(Alarm::Hung), false) => failure(Code::GuestHung, "the guest's watchdog expired"),
-            (Some(Alarm::Hung), true) => {
+        let end = match (alarm, core.permission.restarts_after_crash()) {
+            (None, _) | (Some(Alarm::Panicked), false) => return,
+            (Some(Alarm::Panicked), true) => panicked(),
+            (Some(Alarm::Hung), true) => failure(Code::GuestHung, "the guest's watchdog expired"),
+            (Some(Alarm::Hung), false) => {
                 failure(Code::GuestReset, "the guest's watchdog expired and reset it")
             }
         };
@@ -139,14 +139,14 @@ impl Machine {
         self.on_guest_end(core, end);
     }
 
-    /// The end of a guest that may have panicked just before. With a lease, its own reboot must not avoid the backoff.
+    /// The end of a guest that may have panicked just before. Its own reboot must not avoid the backoff of a restart.
     pub(super) fn explain_end(&self, core: &mut Core, end: GuestEnd) -> GuestEnd {
         let devices = self.vm().and_then(|vm| vm.devices().crash().as_deref().copied());
         let devices = devices.unwrap_or_default();
         if devices.has_panicked() || devices.has_described_panic() {
             core.crashes.record(CrashKind::Panic, &self.console);
         }
-        match end.is_reset() && devices.has_panicked() && !core.permission.without_lease() {
+        match end.is_reset() && devices.has_panicked() && core.permission.restarts_after_crash() {
             true => panicked(),
             false => end,
         }

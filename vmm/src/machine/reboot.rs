@@ -22,10 +22,10 @@ impl Machine {
     pub(super) fn on_guest_end(&self, core: &mut Core, end: GuestEnd) {
         self.end_connections(core);
         let can_boot = self.config.firmware.is_some() || self.images.is_some();
-        let has_lease = !core.permission.without_lease();
+        let restarts = core.permission.restarts_after_crash();
         let waits = can_boot
             && core.permission.is_live()
-            && matches!(&end, GuestEnd::Failed(cause) if core.reboots.on_guest_end(cause, has_lease, boottime_ns()));
+            && matches!(&end, GuestEnd::Failed(cause) if core.reboots.on_guest_end(cause, restarts, boottime_ns()));
         if !waits {
             return Self::note_end(core, end);
         }

@@ -85,6 +85,7 @@ impl Caged {
             epoch: self.epoch,
             deadline_boottime_ns: boottime_ns() + u64::try_from(lease.as_nanos()).unwrap(),
             without_lease: false,
+            restarts_without_lease: false,
             lease_revision: None,
             requested_boottime_ns: None,
         };

@@ -205,6 +205,7 @@ pub fn grant_for(machine: &Machine, ns: u64) -> VmmInfo {
             epoch,
             deadline_boottime_ns: boottime_ns() + ns,
             without_lease: false,
+            restarts_without_lease: false,
             lease_revision: None,
             requested_boottime_ns: None,
         })

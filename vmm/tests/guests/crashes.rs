@@ -28,6 +28,7 @@ fn booted(world: &World, without_lease: bool, change: impl FnOnce(&mut Value)) -
         epoch: 1,
         deadline_boottime_ns: grant(&machine).deadline_boottime_ns,
         without_lease,
+        restarts_without_lease: false,
         lease_revision: Some(1),
         requested_boottime_ns: None,
     };

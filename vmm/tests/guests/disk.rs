@@ -255,6 +255,7 @@ async fn what_was_acknowledged_before_a_kill_is_there_after_it() {
             epoch,
             deadline_boottime_ns,
             without_lease: false,
+            restarts_without_lease: false,
             lease_revision: None,
             requested_boottime_ns: None,
         };

@@ -148,6 +148,7 @@ fn a_target_whose_log_has_no_room_takes_the_guest_and_runs_it() {
             epoch: 2,
             deadline_boottime_ns: boottime_ns() + 600 * NS_PER_S,
             without_lease: false,
+            restarts_without_lease: false,
             lease_revision: None,
             requested_boottime_ns: None,
         };

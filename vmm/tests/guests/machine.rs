@@ -23,6 +23,7 @@ fn a_vm_without_a_grant_does_not_run_and_one_of_another_epoch_is_refused() {
         epoch: 2,
         deadline_boottime_ns: u64::MAX,
         without_lease: false,
+        restarts_without_lease: false,
         lease_revision: None,
         requested_boottime_ns: None,
     };
@@ -137,6 +138,7 @@ fn a_guest_moves_while_it_writes_and_runs_only_after_its_grant() {
             epoch: 2,
             deadline_boottime_ns: u64::MAX,
             without_lease: false,
+            restarts_without_lease: false,
             lease_revision: None,
             requested_boottime_ns: None,
         };
@@ -308,6 +310,7 @@ fn an_abort_after_the_pause_resumes_the_source_and_a_second_attempt_succeeds() {
                 epoch: 2,
                 deadline_boottime_ns: u64::MAX,
                 without_lease: false,
+                restarts_without_lease: false,
                 lease_revision: None,
                 requested_boottime_ns: None,
             })
@@ -407,6 +410,7 @@ fn a_target_of_another_shape_refuses_and_never_runs() {
         epoch: 2,
         deadline_boottime_ns: u64::MAX,
         without_lease: false,
+        restarts_without_lease: false,
         lease_revision: None,
         requested_boottime_ns: None,
     };

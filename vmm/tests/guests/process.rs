@@ -35,6 +35,7 @@ async fn an_agent_starts_watches_types_reads_and_destroys() {
         epoch: 1,
         deadline_boottime_ns,
         without_lease: false,
+        restarts_without_lease: false,
         lease_revision: None,
         requested_boottime_ns: None,
     })
@@ -46,6 +47,7 @@ async fn an_agent_starts_watches_types_reads_and_destroys() {
             epoch: 2,
             deadline_boottime_ns,
             without_lease: false,
+            restarts_without_lease: false,
             lease_revision: None,
             requested_boottime_ns: None,
         })

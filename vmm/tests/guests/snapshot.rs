@@ -574,6 +574,7 @@ async fn a_vmm_that_is_killed_in_the_middle_leaves_no_snapshot_and_its_disk_is_t
         epoch: 1,
         deadline_boottime_ns: boottime_ns() + 600 * NS_PER_S,
         without_lease: false,
+        restarts_without_lease: false,
         lease_revision: None,
         requested_boottime_ns: None,
     };
@@ -619,6 +620,7 @@ async fn a_vm_that_is_destroyed_in_the_middle_ends_at_once() {
         epoch: 1,
         deadline_boottime_ns: boottime_ns() + 600 * NS_PER_S,
         without_lease: false,
+        restarts_without_lease: false,
         lease_revision: None,
         requested_boottime_ns: None,
     };

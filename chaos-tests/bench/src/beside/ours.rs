@@ -176,6 +176,7 @@ impl Ours {
             epoch,
             deadline_boottime_ns: boottime_ns() + LEASE_NS,
             without_lease: false,
+            restarts_without_lease: false,
             lease_revision: None,
             requested_boottime_ns: None,
         };

@@ -25,7 +25,8 @@ const WORK: &str = "own=4M hot=1M rate=10 hz=100";
 pub fn setup(options: &ClusterOptions, have_second_links: bool) -> Setup {
     let settings = Settings {
         lease_ms: LEASE_MS,
-        drift_margin_ms: 500,
+        // Each release applies its own default.
+        drift_margin_ms: 0,
         heartbeat_ms: HEARTBEAT_MS,
         ..Settings::default()
     };

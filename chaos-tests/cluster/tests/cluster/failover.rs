@@ -2,6 +2,7 @@
 
 use drover_proto::v1::{RestartPolicy, VmDisk, VmState, VmmState};
 
+use super::storage_cluster::{Layout, StorageCluster, local_pool};
 use super::*;
 
 /// Boots the VM, highly available, with a journal on a volume of the shared pool.
@@ -197,6 +198,38 @@ fn a_running_vm_becomes_highly_available_when_it_is_asked_to_be() {
     cluster.await_frozen(host, VM);
     cluster.network.plug(CONTROLLERS + host);
     cluster.await_runs_exactly_once(VM);
+    cluster.at_most_one_runner.assert_clean();
+}
+
+#[test]
+fn a_default_vm_with_a_local_disk_never_freezes_and_fails_over_after_a_move() {
+    let Some(mut cluster) = StorageCluster::or_skip(Layout::Mixed, 0) else {
+        return;
+    };
+    let runs_after = |cluster: &Cluster, epoch: u64| {
+        cluster.client.await_vm(VM, "restarted", |vm| {
+            vm.seen_epoch > epoch && vm.state() == VmState::Running
+        });
+        Console::new(VM).await_more(&cluster.client, 1);
+        cluster.await_runs_exactly_once(VM)
+    };
+    cluster.create_disk("root", &local_pool(0), 4, 1);
+    cluster.run("vm create vm1 --image probe --memory 64MiB --cmdline own=4M --disk root --start");
+    let (_, epoch) = runs_after(&cluster, 0);
+    cluster.client.type_text(VM, "panic\n");
+    let (host, epoch) = runs_after(&cluster, epoch);
+
+    cluster.network.unplug(CONTROLLERS + host);
+    (cluster.client).await_vm(VM, "unknown", |vm| vm.state() == VmState::Unknown);
+    assert_eq!(state_of(&cluster, VM), Some(VmmState::Running));
+    cluster.network.plug(CONTROLLERS + host);
+    cluster.await_ready();
+    assert_eq!(runs_after(&cluster, 0), (host, epoch));
+
+    cluster.run("volume move root --pool default");
+    cluster.client.await_vm(VM, "leased", |vm| !vm.without_lease);
+    cluster.kill_host(host);
+    assert_ne!(runs_after(&cluster, epoch).0, host);
     cluster.at_most_one_runner.assert_clean();
 }
 

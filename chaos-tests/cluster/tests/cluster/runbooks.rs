@@ -46,7 +46,7 @@ impl Site {
         // A busy test machine must not cause a failover.
         lab.on(ADMIN, "ctl cluster set --lease 10s");
         start_vm_without_disk(&lab);
-        let db = "ctl vm create db --image probe --memory 32MiB --cmdline 'own=4M rate=200' --start --wait";
+        let db = "ctl vm create db --image probe --memory 32MiB --cmdline 'own=4M rate=200' --restart never --start --wait";
         lab.on(ADMIN, &format!("{db}; cp -a /etc/drover/ca pki"));
         let cluster = json_on(&lab, ADMIN, "ctl cluster status -o json");
         let cluster_id = cluster["id"].as_str().expect("an id").to_owned();

@@ -227,6 +227,7 @@ async fn send_grant(mut client: VmmClient<Channel>, epoch: u64) -> Result<()> {
             epoch,
             deadline_boottime_ns,
             without_lease: false,
+            restarts_without_lease: false,
             lease_revision: None,
             requested_boottime_ns: None,
         })

@@ -3,9 +3,9 @@
 use std::collections::BTreeSet;
 
 use drover_proto::feature_hold;
-use drover_proto::v1::{ListAuditRequest, Vm, VmPower, VmState};
+use drover_proto::v1::{ListAuditRequest, Vm, VmDisk, VmPower, VmState};
 use drover_state::access::list_audit;
-use drover_state::levels::FEATURE_LEVEL;
+use drover_state::levels::{FEATURE_LEVEL, OWN_HOST_RESTARTS};
 use drover_state::{State, broken_references, epoch_of, host_of, occupies, power, uuid_of};
 
 use super::room::spec_of;
@@ -13,6 +13,7 @@ use super::{Memory, Wanted, defaults};
 use crate::controller::Controller;
 use crate::identities::{TEAM_LABEL, TEAM_USER};
 use crate::kernel::{self, ProcessId};
+use crate::pools;
 use crate::shape::has_ceph;
 use crate::timeline::{note, violation};
 
@@ -185,6 +186,7 @@ impl Memory {
         let foreign = specs.filter(|spec| spec.labels.iter().all(|label| label != TEAM_LABEL));
         self.log.foreign = foreign.map(|spec| spec.name.clone()).collect();
         self.log.teams.check_state(state);
+        check_local_writers(state);
         if let Some(vm) = self
             .log
             .stopped
@@ -218,6 +220,24 @@ impl Memory {
             let runs = state.vms().filter(|vm| occupies(vm)).filter_map(run_of);
             self.with_run = runs.map(|(name, _)| name).collect();
         }
+    }
+}
+
+/// A lease could only freeze a guest that writes to a local pool.
+fn check_local_writers(state: &State) {
+    let is_local = |disk: &VmDisk| {
+        let volume = state.volume(&disk.volume).filter(|_| !disk.read_only);
+        volume.is_some_and(|volume| pools::owner(&volume.pool).is_some_and(|host| state.host(host).is_some()))
+    };
+    let mut leased = state.vms().filter(|vm| occupies(vm) && !vm.left_alone);
+    if state.feature_level() >= OWN_HOST_RESTARTS
+        && state.recovery().is_none()
+        && let Some(vm) = leased.find(|vm| spec_of(vm).disks.iter().any(is_local))
+    {
+        violation(
+            "harm-has-a-cause",
+            format!("{} writes to a local pool, but needs a lease", spec_of(vm).name),
+        );
     }
 }
 

@@ -1,6 +1,6 @@
 //! Where a VM has room. The rules do not ask the controllers' placement, whose mistakes they are to find.
 
-use drover_proto::v1::{Host, PlacementRule, PlacementRuleKind, RestartPolicy, Vm, VmPriority, VmSpec};
+use drover_proto::v1::{Host, PlacementRule, PlacementRuleKind, Vm, VmPriority, VmSpec};
 use drover_state::{State, host_of, occupies};
 
 use super::health::Quorum;
@@ -17,10 +17,7 @@ pub fn spec_of(vm: &Vm) -> &VmSpec {
 
 /// Whether the cluster must restart the VM by itself.
 pub fn is_highly_available(vm: &Vm) -> bool {
-    spec_of(vm).restart() == RestartPolicy::OnFailure
-        && vm.desired_running
-        && !vm.deleting
-        && !vm.without_lease
+    spec_of(vm).restart().restarts() && vm.desired_running && !vm.deleting && !vm.without_lease
 }
 
 /// Whether a BMC is to switch the VM's host off.

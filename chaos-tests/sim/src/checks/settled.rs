@@ -173,7 +173,10 @@ fn unsettled_vm(state: &State, vm: &Vm, vmms: &[Observed]) -> Option<Unsettled> 
         VmState::Pending => select_host(state, spec, start_purpose(state, vm)).is_err(),
 
         VmState::Failed => {
-            !vm.desired_running || vm.left_alone || is_permanent(&reason) || lacks_deleted_volume(vm)
+            !vm.desired_running
+                || !spec.restart().restarts()
+                || is_permanent(&reason)
+                || lacks_deleted_volume(vm)
         }
         _ => false,
     };

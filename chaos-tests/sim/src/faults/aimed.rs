@@ -318,6 +318,41 @@ pub(super) async fn restore_after_unheard_move(fault: Fault) {
     users::restore(&backup).await;
 }
 
+/// A running VM's disk moves between a local and a shared pool, and its host is cut off while the VM gains or loses its lease.
+pub(super) async fn cut_in_pool_change(mut fault: Fault) {
+    const VOLUME: &str = "d9";
+    const LOOK_INTERVAL: Duration = Duration::from_millis(1);
+    let server = cluster().any_server().clone();
+    let own = pools::all().find(|pool| pools::owner(pool) == Some(server.name));
+    let shared = pools::all().find(|pool| *pool == pools::FAST);
+    let (Some(own), Some(shared)) = (own, shared) else {
+        return;
+    };
+    if !steps::create_vm_in_pool(OWN_VM, "", VOLUME, own).await
+        || !until(STEP_TIME, || is_in_state(OWN_VM, VmState::Running)).await
+    {
+        return;
+    }
+    // Quick changes of direction let reports about earlier leases arrive late.
+    for pool in [shared, own, shared]
+        .into_iter()
+        .take(random::one_of([1, 1, 2, 3]))
+    {
+        sleep(random::millis(0, 1_500)).await;
+        if !steps::move_volume(VOLUME, pool).await {
+            return;
+        }
+        let end = kernel::now() + WAIT_TIME;
+        let is_moving = |state: &State| state.volume(VOLUME).is_some_and(|volume| volume.pool != pool);
+        while holds(is_moving) && kernel::now() < end {
+            sleep(LOOK_INTERVAL).await;
+        }
+    }
+    sleep(random::millis(0, random::one_of([1, 100, 2_500]))).await;
+    fault.duration = random::millis(7_000, 20_000);
+    network::cut_off(&fault, server.machine).await;
+}
+
 /// A host with a guest that may fail over, and the host that is the best for that guest now.
 fn host_and_successor() -> Option<(Arc<Server>, Arc<Server>)> {
     let (vm, server) = some_guest(true)?;

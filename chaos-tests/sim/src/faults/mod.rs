@@ -142,6 +142,7 @@ const FURTHER_FIRST_KINDS: &[Kind] = &[
     ("missed terms", 35, 0, |fault| Box::pin(witnessed::missed_terms(fault))),
     ("cut with a wrong BMC", 30, 0, |fault| Box::pin(wrong_bmc::cut(fault))),
     ("restore after an unheard move", 30, 0, |fault| Box::pin(aimed::restore_after_unheard_move(fault))),
+    ("cut in a move between local and shared", 80, 0, |fault| Box::pin(aimed::cut_in_pool_change(fault))),
 ];
 /// Time for the first VMs to start, and for the first election to excuse nothing any more.
 const WARM_UP_TIME: Duration = Duration::from_secs(2);

@@ -66,11 +66,12 @@ pub fn copy_options() -> Option<CopyOptions> {
     chance(20).then_some(options)
 }
 
-/// A restart policy, as in messages.
+/// A restart policy or the default, as in messages.
 pub fn restart_policy() -> i32 {
     one_of([
         RestartPolicy::OnFailure,
         RestartPolicy::OnFailure,
+        RestartPolicy::Unspecified,
         RestartPolicy::Never,
     ])
     .into()

@@ -67,10 +67,10 @@ fn viewer() -> Vec<v1::RoleBinding> {
 }
 
 fn other_policy(policy: RestartPolicy) -> i32 {
-    let other = if policy == RestartPolicy::OnFailure {
-        RestartPolicy::Never
-    } else {
-        RestartPolicy::OnFailure
+    let other = match policy {
+        RestartPolicy::OnFailure => one_of([RestartPolicy::Never, RestartPolicy::Never, RestartPolicy::Auto]),
+        RestartPolicy::Auto => one_of([RestartPolicy::Never, RestartPolicy::OnFailure]),
+        RestartPolicy::Never | RestartPolicy::Unspecified => RestartPolicy::OnFailure,
     };
     other.into()
 }

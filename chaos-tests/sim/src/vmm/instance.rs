@@ -400,7 +400,7 @@ impl Core {
         if !self.running || self.reboots.is_active() {
             return;
         }
-        if !(self.reboots).on_guest_end(&cause, !self.permission.without_lease(), self.counted_ns) {
+        if !(self.reboots).on_guest_end(&cause, self.permission.restarts_after_crash(), self.counted_ns) {
             return self.fail(cause, Cause::Guest);
         }
         self.reset_at_ns = Some(self.counted_ns + reboot::WAIT_NS);
@@ -500,11 +500,11 @@ impl Core {
         self.on_guest_ended(Cause::Guest);
     }
 
-    /// The guest panics or hangs. That ends the run if it has a lease.
+    /// The guest panics or hangs. That ends the run if the cluster restarts the VM.
     pub fn crash(&mut self, kind: CrashKind) {
         let Ok(guest) = self.running_guest() else { return };
         guest.crash.get_or_insert(kind.into());
-        if !self.permission.without_lease() {
+        if self.permission.restarts_after_crash() {
             let code = match kind {
                 CrashKind::Hang => Code::GuestHung,
                 CrashKind::Panic | CrashKind::Unspecified => Code::GuestPanicked,

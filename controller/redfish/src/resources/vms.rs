@@ -1,7 +1,7 @@
 //! VMs as virtual systems, and the collection of all systems.
 
 use axum::response::IntoResponse;
-use drover_proto::v1::{GetVmRequest, ListHostsRequest, ListVmsRequest, RestartPolicy, Role, Vm, VmSpec};
+use drover_proto::v1::{GetVmRequest, ListHostsRequest, ListVmsRequest, Role, Vm, VmSpec};
 use drover_state::{Revised, host_of, occupies};
 use drover_views::vm_state_word;
 use serde_json::{Value, json};
@@ -93,7 +93,7 @@ pub(super) fn system(call: &Call<'_>, Found { vm, spec }: &Found) -> Result<Reso
     let uri = vm_uri(&spec.name);
     let host = occupies(vm).then(|| host_of(vm));
     let uuid = Some(&spec.uuid).filter(|uuid| !uuid.is_empty());
-    let starts_again = spec.autostart || spec.restart() == RestartPolicy::OnFailure;
+    let starts_again = spec.autostart || spec.restart().restarts();
     let mut properties = json!({
         "SystemType": "Virtual",
         "Manufacturer": VENDOR,

@@ -93,7 +93,7 @@ handlers! {
     // VMs.
     ListVms => read_by(vms::list);
     GetVm => read(vms::get);
-    CreateVm => requiring(|asked| of_vcpus(asked.spec.as_ref()?.vcpus)).call(vms::create);
+    CreateVm => requiring(levels::of_new_vm).call(vms::create);
     UpdateVm => requiring(|asked| of_vcpus(asked.vcpus)).call(vms::update);
     ChangeVm => change_if(Some(admission::resize), Kind::ChangeVm);
     ExplainPlacement => read(vms::explain_placement);

@@ -4,7 +4,7 @@
 
 use std::time::Duration;
 
-use drover_proto::levels::{Leveled, Since, required_by};
+use drover_proto::levels::{Leveled, Since, of_vcpus, required_by};
 use drover_proto::{ApiError, Code, v1};
 use drover_state::State;
 use drover_state::levels::MIGRATION_POLICIES;
@@ -47,6 +47,12 @@ pub(crate) async fn check_stream(consensus: &Consensus, first: &impl Leveled) ->
         return Ok(());
     };
     check(consensus, field).await
+}
+
+/// Feature level required by a new VM. Its default restart policy depends on the level, so it waits for a new cluster's first one.
+pub(super) fn of_new_vm(request: &v1::CreateVmRequest) -> Option<Since> {
+    let spec = request.spec.as_ref()?;
+    of_vcpus(spec.vcpus).or((spec.restart == 0).then_some(ANY_LEVEL))
 }
 
 /// Feature level required by policy overrides. Only those that enable a setting count, because older levels default to off.

@@ -83,6 +83,9 @@ pub(crate) fn cluster(api: &Shared, with_spare: bool) -> Cluster {
     let availability = api
         .consensus
         .read(|state| availability(state, &status.members, memory));
+    let staying_down = copy.as_ref().map_or_else(Vec::new, |state| {
+        drover_state::vms_staying_down(state, &availability.blocks_failover)
+    });
     Cluster {
         feature_level,
         feature_level_held: api.consensus.holds_feature_level(),
@@ -101,6 +104,7 @@ pub(crate) fn cluster(api: &Shared, with_spare: bool) -> Cluster {
         }),
         awaited_confirmation: api.consensus.read(State::awaited_confirmation),
         no_spare,
+        staying_down,
         availability: Some(availability),
         no_failover: copy.as_ref().and_then(drover_state::vms_without_failover),
         shutdown: api.consensus.read(drover_state::cluster_shutdown::progress),

@@ -4,9 +4,10 @@ use drover_proto::levels::Leveled;
 use drover_proto::v1::command::Kind;
 use drover_proto::v1::{
     CreateVm, CreateVmRequest, ExplainPlacementRequest, GetVmRequest, ListVmsRequest, ListVmsResponse,
-    PlacementExplanation, UpdateVmRequest, Vm, VmSpec, VmState,
+    PlacementExplanation, RestartPolicy, UpdateVmRequest, Vm, VmSpec, VmState,
 };
 use drover_proto::{ApiError, Code};
+use drover_state::levels::OWN_HOST_RESTARTS;
 use drover_state::{State, cloud_input, with_field_of_request};
 use drover_views::vm_state_word;
 
@@ -27,7 +28,11 @@ pub(crate) async fn create(call: Call, mut request: CreateVmRequest) -> Result<V
         (spec.cloud_init_revision, spec.cloud_init_instance) = (0, 0);
         spec.clear_boot_devices();
         // Strip the hint fields above the cluster's feature level. Requests with other newer fields were already refused.
-        spec.strip_to(call.api.consensus.read(State::feature_level));
+        let level = call.api.consensus.read(State::feature_level);
+        spec.strip_to(level);
+        if spec.restart == 0 && level >= OWN_HOST_RESTARTS {
+            spec.set_restart(RestartPolicy::Auto);
+        }
     }
     check_boot_images(&call.api, request.spec.as_ref())?;
     let mut spec = request.spec.clone();

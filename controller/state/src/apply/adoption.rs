@@ -14,7 +14,7 @@ use drover_proto::v1::{
 use drover_proto::{ApiError, Code, text};
 
 use super::conflicts::{has_not_resumed, is_unconfirmed, keeps_vms_apart};
-use super::leases::is_left_alone;
+use super::leases::{is_left_alone, never_fails_over};
 use super::reported_terms::checked_terms;
 use super::{Applied, Tx, reason};
 use crate::fields::{self, invalid};
@@ -332,7 +332,7 @@ impl Tx<'_> {
                 self.await_target(name, &migration.to);
             }
         }
-        if is_late && was_unknown && run.running != Some(true) && !self.vm_mut(name).left_alone {
+        if is_late && was_unknown && run.running != Some(true) && !never_fails_over(self.vm_mut(name)) {
             let why = format!(
                 "it is not in the backup, and may have been stopped, deleted or started elsewhere while {host} was cut off"
             );

@@ -1,5 +1,5 @@
-//! High availability (`RESTART_POLICY_ON_FAILURE`): restart VMs that fail, and start them on another host if theirs is
-//! lost.
+//! High availability (the restart policies `on-failure` and `auto`): restart VMs that fail, and start them on another host
+//! if theirs is lost.
 //!
 //! Behaviour that came with [`FAILOVER`] begins with the entry that raises the feature level, so that older controllers
 //! apply all earlier entries in the same way.
@@ -14,10 +14,12 @@ use crate::hosts::fencing::awaits_power_cut;
 use crate::levels::FAILOVER;
 use crate::limits::{HEALTHY_MS, LOCK_PAUSE_MS, RESTART_PAUSE_MS, RESTART_PAUSE_MS_MAX, RESTARTS_MAX};
 use crate::operations::conflicts::{Intent, check_free};
+use crate::requests::validate;
 use crate::state::{State, epoch_of, host_of, is_committed, spec_of};
 use crate::vms::checks::{
     fails_over, has_autostart, has_reason, is_highly_available, stale_epoch, wrong_vm_state,
 };
+use crate::vms::own_host::own_host_only;
 
 impl Tx<'_> {
     /// Ends the VM's run on a host whose lease has expired, and begins the next run. One log entry does both steps.
@@ -62,7 +64,7 @@ impl Tx<'_> {
     pub(super) fn set_vm_availability(&mut self, set: &SetVmAvailabilityRequest) -> Applied {
         let name = &set.vm;
         check_free(Intent::Change, "vm", self.known_vm("vm", name)?)?;
-        check_availability(set.restart, set.priority)?;
+        check_availability(self.state.feature_level, set.restart, set.priority)?;
         self.store_availability(name, set.restart(), set.priority);
         Ok(self.vm_response(name, true))
     }
@@ -95,7 +97,9 @@ impl Tx<'_> {
             self.keep_autostart(name);
         }
         if restart != RestartPolicy::Unspecified {
-            self.leave_alone(name, restart == RestartPolicy::Never);
+            let spec = self.state.vm(name).map(spec_of);
+            let stays = spec.is_some_and(|spec| own_host_only(self.state, spec).is_some());
+            self.leave_alone(name, stays || restart == RestartPolicy::Never);
         }
     }
 
@@ -131,13 +135,9 @@ impl Tx<'_> {
     }
 }
 
-pub(super) fn check_availability(restart: i32, priority: i32) -> Result<(), ApiError> {
+pub(super) fn check_availability(level: u32, restart: i32, priority: i32) -> Result<(), ApiError> {
     fields::priority("priority", priority)?;
-    if RestartPolicy::try_from(restart).is_ok() {
-        return Ok(());
-    }
-    let message = format!("restart must be 1 (never) or 2 (on failure), got {restart}");
-    Err(ApiError::new(Code::InvalidArgument, message).field("restart"))
+    validate::restart_policy(level, "restart", restart)
 }
 
 fn restart_pause_ms(restarts: u32) -> u64 {

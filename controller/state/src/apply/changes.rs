@@ -35,7 +35,7 @@ impl Tx<'_> {
         let vm = self.known_vm("vm", name)?;
         let now = spec_of(vm);
         let mut spec = self.changed(now, asked)?;
-        check_availability(asked.restart, asked.priority)?;
+        check_availability(self.state.feature_level, asked.restart, asked.priority)?;
         let changes_target =
             |mib: &u64| spec.memory_target_mib != stored_memory_target(*mib, spec.memory_mib);
         let target_mib = asked.memory_target_mib.filter(changes_target);

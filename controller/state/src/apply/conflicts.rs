@@ -17,6 +17,7 @@ use drover_proto::v1::command::Kind;
 use drover_proto::v1::{Vm, VmDisk, VmNic, VmState};
 use drover_proto::{ApiError, Code, text};
 
+use super::leases::never_fails_over;
 use super::{Tx, is_permanent, may_restart};
 use crate::levels::{SAFE_RESTORES, WITNESSES};
 use crate::reasons::vm_name;
@@ -76,7 +77,7 @@ fn claim(vm: &Vm, other: &Vm, recovery_since_ms: u64) -> [bool; 6] {
         // A read-only VM that knows the writer's generation started after the writing VM.
         disks().any(|disk| disk.read_only),
         // A VM without a lease cannot have been replaced while its host was cut off.
-        vm.left_alone,
+        never_fails_over(vm),
         // The VM was created after the backup.
         vm.created_ms >= recovery_since_ms,
     ]

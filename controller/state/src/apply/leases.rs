@@ -1,4 +1,4 @@
-//! VMs without a lease (`RESTART_POLICY_NEVER`): they keep running when the controllers are unreachable.
+//! VMs without a lease: those that are never restarted, or only on their own host. They keep running without the controllers.
 //!
 //! ```text
 //!   host lost ── with a lease: the VM has stopped ─────────────────────────> the next run may begin
@@ -14,7 +14,7 @@ use drover_proto::v1::{ConfirmHostOffRequest, RestartPolicy, Vm, VmState};
 use drover_proto::{ApiError, Code};
 
 use super::{Applied, Tx, reason};
-use crate::levels::{FAILOVER, LOST_SHUTDOWNS, RESTORED_LEASES};
+use crate::levels::{FAILOVER, LOST_SHUTDOWNS, OWN_HOST_RESTARTS, RESTORED_LEASES};
 use crate::state::{State, host_of, occupies, spec_of};
 
 impl Tx<'_> {
@@ -61,7 +61,7 @@ impl Tx<'_> {
         }
     }
 
-    /// Applies the restart policy to the lease. A VM without a lease stays marked so until its VMM reports a lease.
+    /// Sets whether the VM should run without a lease. A VM without a lease stays marked so until its VMM reports a lease.
     pub(super) fn leave_alone(&mut self, name: &str, left_alone: bool) {
         let vm = self.vm_mut(name);
         if vm.left_alone == left_alone {
@@ -162,9 +162,27 @@ fn runs(vm: &Vm) -> bool {
     matches!(vm.state(), VmState::Starting | VmState::Running | VmState::Paused)
 }
 
-/// Whether a new VM with this policy runs without a lease.
+/// Whether this policy alone makes a new VM run without a lease. `own_host` adds the other reasons.
 pub(super) fn is_left_alone(state: &State, restart: RestartPolicy) -> bool {
-    state.feature_level >= FAILOVER && restart != RestartPolicy::OnFailure
+    state.feature_level >= FAILOVER && !restart.restarts()
+}
+
+/// Whether the VM's policy has ruled out a failover. A VM that restarts only on its own host may have had a lease earlier.
+pub(super) fn never_fails_over(vm: &Vm) -> bool {
+    vm.left_alone && !spec_of(vm).restart().restarts()
+}
+
+/// Refuses to restore a VM in place while it may still be running on a lost host, and names the way out.
+pub(super) fn check_run_not_lost(state: &State, vm: &Vm) -> Result<(), ApiError> {
+    let is_lost = occupies(vm) && vm.without_lease && !state.agent_is_reachable(vm);
+    if state.feature_level < OWN_HOST_RESTARTS || !is_lost {
+        return Ok(());
+    }
+    let (name, host) = (&spec_of(vm).name, host_of(vm));
+    let message = format!(
+        "{name} has no lease, and may still be running on {host}, which is lost. To restore it in place, run `ctl vm stop {name} --no-wait`, make sure that {host} is off, and run `ctl host confirm-off {host}`; or restore it as a new VM with `--as NAME`"
+    );
+    Err(ApiError::new(Code::VmState, message).field("vm"))
 }
 
 /// Explains why the VM waits for its lost host.

@@ -62,6 +62,7 @@ mod notify_targets;
 mod operations;
 mod outages;
 mod own_copies;
+mod own_host;
 mod policy;
 mod pool_reports;
 mod pool_space;
@@ -205,12 +206,14 @@ fn apply_one(state: &mut State, command: &Command) -> (CommandResponse, Vec<Effe
     let response = match admitted {
         Ok(()) => {
             let before = tx.state_before(command.caller.starts_with("user/"));
+            let facts = own_host::ClusterFacts::before(tx.state, command.kind.as_ref());
             let mut response = tx
                 .check_unchanged(command)
                 .and_then(|()| tx.with_failover_event(command))
                 .inspect(|_| tx.note_decision(command.kind.as_ref()))
                 .unwrap_or_else(|fault| refusal(&fault));
             tx.update_gateways(command.kind.as_ref());
+            tx.update_own_host_vms(&facts, &mut response);
             if let Some(before) = before.filter(|_| response.error.is_none()) {
                 tx.note_user_effects(&before, command, &mut response);
             }

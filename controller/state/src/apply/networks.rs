@@ -137,6 +137,7 @@ impl Tx<'_> {
         controllers.sort_unstable();
         controllers.dedup();
         self.state.controllers = controllers;
+        self.note_vital_machine(note.has_vital_machine);
         Ok(applied())
     }
 

@@ -4,6 +4,7 @@ use drover_proto::v1::{CopyOptions, RestoreVm, Snapshot, Vm, VmNic, VmSpec, VmSt
 use drover_proto::{ApiError, Code, text};
 
 use super::boot::new_variables_name;
+use super::leases::check_run_not_lost;
 use super::templates::give_to_team;
 use super::{Tx, copy_options};
 use crate::hosts::check_pool;
@@ -44,6 +45,7 @@ impl Tx<'_> {
             return Err(ApiError::new(Code::VmNotFound, message).field("vm"));
         }
         let vm = self.known_vm("vm", name)?;
+        check_run_not_lost(self.state, vm)?;
         if vm.deleting || !matches!(vm.state(), VmState::Stopped | VmState::Failed) {
             return Err(wrong_vm_state(
                 name,

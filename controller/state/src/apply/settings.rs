@@ -19,15 +19,13 @@ use crate::fields::{check_range, invalid, listed};
 use crate::hosts::host_name;
 use crate::hosts::terms::has_witnesses;
 use crate::hosts::witness_choice::{checked_choice, describe};
-use crate::levels::TEAM_STORAGE;
+use crate::levels::{SLEW_MARGINS, TEAM_STORAGE};
 use crate::limits::{LEASE_MS_MAX, LEASE_MS_MIN, LEASE_WITHOUT_WITNESSES_MS_MIN, START_DELAY_MS_MAX};
 use crate::migrations::migration_policy::changed_policy;
-use crate::state::{State, timeout_ms};
+use crate::state::{DRIFT_MARGIN_MS_MIN, State, default_drift_margin_ms, timeout_ms};
 
 /// Minimum heartbeats per lease, so that one may be lost. Only agents with keepers adapt their interval to the lease.
 const HEARTBEATS_MIN: u64 = 3;
-/// The least drift margin after a change of the lease, ms. It also covers the 200 ms in which a VMM may still send to an NBD server.
-const DRIFT_MARGIN_MS_MIN: u64 = 500;
 /// Bounds of the time before an automatic fence, in ms. The minimum lets an agent restart.
 const FENCE_AFTER_MS: std::ops::RangeInclusive<u64> = 10_000..=86_400_000;
 
@@ -35,7 +33,7 @@ impl State {
     /// The longest host timeout that can have been set after this state was saved in a backup, ms. The feature level
     /// is no bound: the lost cluster may have raised it since. Keepers can extend leases beyond this time.
     pub fn host_timeout_ms_max(&self) -> u64 {
-        timeout_ms(with_lease(self.settings, LEASE_MS_MAX)).max(self.host_timeout_ms())
+        timeout_ms(with_lease(self.feature_level, self.settings, LEASE_MS_MAX)).max(self.host_timeout_ms())
     }
 
     /// The pending reduction of the lease, present while longer leases may still be valid.
@@ -47,10 +45,16 @@ impl State {
 impl Tx<'_> {
     pub(super) fn update_settings(&mut self, asked: &UpdateSettingsRequest) -> Applied {
         let mut settings = self.state.settings;
-        if let Some(lease_ms) = asked.lease_ms.filter(|ms| *ms != settings.lease_ms) {
-            check_range("lease_ms", lease_ms, LEASE_MS_MIN..=LEASE_MS_MAX)?;
-            check_short_lease(self.state, lease_ms)?;
-            settings = with_lease(settings, lease_ms);
+        if let Some(lease_ms) = asked.lease_ms {
+            let (level, is_new) = (self.state.feature_level, lease_ms != settings.lease_ms);
+            if is_new {
+                check_range("lease_ms", lease_ms, LEASE_MS_MIN..=LEASE_MS_MAX)?;
+                check_short_lease(self.state, lease_ms)?;
+            }
+            // The current lease is accepted too, so that a cluster can get the default margin without another change.
+            if is_new || level >= SLEW_MARGINS {
+                settings = with_lease(level, settings, lease_ms);
+            }
         }
         if let Some(delay_ms) = asked.start_delay_ms {
             check_range("start_delay_ms", delay_ms, 0..=START_DELAY_MS_MAX)?;
@@ -198,15 +202,16 @@ fn check_short_lease(state: &State, lease_ms: u64) -> Result<(), ApiError> {
     Err(invalid("lease_ms", message))
 }
 
-/// Clocks drift in proportion to the lease, so the margin is at least a tenth of it. A larger margin shrinks with the lease.
-fn with_lease(settings: Settings, lease_ms: u64) -> Settings {
+/// Clocks drift in proportion to the lease, so the margin is at least the default for it. A larger margin shrinks with the lease.
+fn with_lease(level: u32, settings: Settings, lease_ms: u64) -> Settings {
+    let least_ms = match level >= SLEW_MARGINS {
+        true => default_drift_margin_ms(lease_ms),
+        false => (lease_ms / 10).max(DRIFT_MARGIN_MS_MIN),
+    };
     let margin_ms = settings.drift_margin_ms.saturating_mul(lease_ms) / settings.lease_ms.max(1);
     Settings {
         lease_ms,
-        drift_margin_ms: margin_ms
-            .min(settings.drift_margin_ms)
-            .max(lease_ms / 10)
-            .max(DRIFT_MARGIN_MS_MIN),
+        drift_margin_ms: margin_ms.min(settings.drift_margin_ms).max(least_ms),
         ..settings
     }
 }

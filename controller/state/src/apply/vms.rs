@@ -278,6 +278,7 @@ impl Tx<'_> {
         self.abort_moves_of(spec);
         self.place_volumes(spec, host);
         self.note_local_disks(name);
+        self.update_own_host(name);
         self.raise_writer_generation(spec);
         let known = self.known_vm("vm", name)?;
         let seed = cloud::build_seed(self.state, known);

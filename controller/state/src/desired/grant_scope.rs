@@ -15,7 +15,7 @@ use crate::state::{State, occupies, spec_of};
 pub struct GrantScope {
     /// Whether the entry may change any host's runs, identity, lease or terms.
     all_hosts: bool,
-    /// The VMs and migrations whose runs the entry may change, such as "vm/web" or "migration/m7".
+    /// The VMs, migrations and volumes whose runs the entry may change, such as "vm/web" or "migration/m7".
     subjects: BTreeSet<String>,
 }
 
@@ -34,6 +34,8 @@ impl GrantScope {
             let subject = format!("vm/{}", spec_of(vm).name);
             is_named(&subject)
                 || (!vm.migration.is_empty() && is_named(&format!("migration/{}", vm.migration)))
+                // The end of a volume's move decides whether its VM needs a lease.
+                || (spec_of(vm).disks.iter()).any(|disk| is_named(&format!("volume/{}", disk.volume)))
                 // Any command can advance the clean-up of a client's operation, which deletes running VMs.
                 || state.operations_on(&subject).any(is_client_driven)
         };
@@ -78,14 +80,17 @@ impl GrantScope {
             | Kind::UpdateSettings(_)
             | Kind::EndLeaseChange(_)
             | Kind::SetWitnesses(_)
+            | Kind::NoteControllers(_)
             | Kind::ExpireRuns(_)
             | Kind::OfferTerms(_)
             | Kind::ConfirmTerms(_)
             | Kind::ShutdownCluster(_)
             | Kind::AdvanceShutdown(_)
             | Kind::StartCluster(_)
+            | Kind::AddPool(_)
+            | Kind::JoinCeph(_)
             | Kind::RemovePool(_) => self.all_hosts = true,
-            // These change no run except that of their subject.
+            // These change no run except that of their subject, or of a VM that uses it.
             Kind::NoteStrandedVm(_)
             | Kind::EvacuateVm(_)
             | Kind::CancelStart(_)
@@ -130,6 +135,7 @@ impl GrantScope {
             | Kind::RestoreVmBackup(_)
             | Kind::AttachVmBackup(_)
             | Kind::ScheduleBackup(_)
+            | Kind::ReportVolume(_)
             | Kind::SetNic(_) => {
                 self.subjects.insert(kind.subject());
             }
@@ -148,7 +154,6 @@ impl GrantScope {
             | Kind::NoteBmcCheck(_)
             | Kind::NoteOutage(_)
             | Kind::SetNetwork(_)
-            | Kind::NoteControllers(_)
             | Kind::CreateUser(_)
             | Kind::ChangeUser(_)
             | Kind::DeleteUser(_)
@@ -174,8 +179,6 @@ impl GrantScope {
             | Kind::RecordDelivery(_)
             | Kind::CreateVm(_)
             | Kind::ChangeVm(_)
-            | Kind::AddPool(_)
-            | Kind::JoinCeph(_)
             | Kind::RemoveCephDisk(_)
             | Kind::NoteCeph(_)
             | Kind::CreateVolume(_)
@@ -189,7 +192,6 @@ impl GrantScope {
             | Kind::CancelVolumeMove(_)
             | Kind::EndSnapshotMove(_)
             | Kind::ReportSnapshot(_)
-            | Kind::ReportVolume(_)
             | Kind::BeginOperation(_)
             | Kind::EndOperation(_)
             | Kind::CancelOperation(_)

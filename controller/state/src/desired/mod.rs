@@ -12,7 +12,8 @@ mod older_agents;
 pub(crate) mod touched;
 
 use drover_proto::v1::{
-    CloudSeed, HostDesired, Migration, Network, Vm, VmDesired, VmRef, VmRole, VmSpec, VmState, Volume,
+    CloudSeed, HostDesired, Migration, Network, RestartPolicy, Vm, VmDesired, VmRef, VmRole, VmSpec, VmState,
+    Volume,
 };
 
 use crate::migrations::host_bandwidth::with_current_limit;
@@ -143,13 +144,20 @@ pub fn grants(state: &State, host: &str) -> Vec<VmRef> {
     state
         .vms_on(host)
         .filter(|vm| granted(vm) && !may_run_elsewhere(vm))
-        .map(|vm| VmRef {
-            vm: spec_of(vm).name.clone(),
-            epoch: epoch_of(vm),
-            without_lease: vm.without_lease && vm.left_alone,
-            lease_revision: vm.lease_revision,
-        })
+        .map(grant)
         .collect()
+}
+
+fn grant(vm: &Vm) -> VmRef {
+    let (needs_no_lease, policy) = (vm.without_lease && vm.left_alone, spec_of(vm).restart());
+    VmRef {
+        vm: spec_of(vm).name.clone(),
+        epoch: epoch_of(vm),
+        // Older agents and VMMs restart a crashed guest only with a lease. So there, `on-failure` keeps its lease.
+        without_lease: needs_no_lease && policy != RestartPolicy::OnFailure,
+        restarts_without_lease: needs_no_lease && policy.restarts(),
+        lease_revision: vm.lease_revision,
+    }
 }
 
 /// Whether the VM has an active run: started, and neither ended nor stopping.

@@ -1,7 +1,7 @@
 //! Decides which disks move with a running VM, and into which pool. The migration's log entries perform the moves.
 
 use drover_proto::text::Text;
-use drover_proto::v1::{Host, MovedDisk, Obstacle, RestartPolicy, VmSpec, Volume};
+use drover_proto::v1::{Host, MovedDisk, Obstacle, VmSpec, Volume};
 use drover_proto::{ApiError, Code};
 
 use crate::fields::quoted;
@@ -148,7 +148,7 @@ pub(super) fn check_stays_available(
     pool: &str,
 ) -> Result<(), ApiError> {
     let is_shared = |pool: &str| state.hosts().filter(|host| has_pool(host, pool)).nth(1).is_some();
-    if spec.restart() != RestartPolicy::OnFailure || !is_shared(&volume.pool) || is_shared(pool) {
+    if !spec.restart().restarts() || !is_shared(&volume.pool) || is_shared(pool) {
         return Ok(());
     }
     let message = format!(

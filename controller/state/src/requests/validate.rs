@@ -46,6 +46,19 @@ pub(crate) fn cpu_profile(level: u32, field: &str, name: &str) -> Result<String,
     })
 }
 
+/// Checks that `restart` is unspecified, or a restart policy of this feature level.
+pub(crate) fn restart_policy(level: u32, field: &str, restart: i32) -> Result<(), ApiError> {
+    let has_auto = level >= crate::levels::OWN_HOST_RESTARTS;
+    if RestartPolicy::try_from(restart).is_ok_and(|policy| has_auto || policy != RestartPolicy::Auto) {
+        return Ok(());
+    }
+    let known = match has_auto {
+        true => "1 (never), 2 (on failure) or 3 (auto)",
+        false => "1 (never) or 2 (on failure)",
+    };
+    Err(invalid(field, format!("{field} must be {known}, got {restart}")))
+}
+
 /// Validates a VM's spec and fills in its defaults.
 pub(crate) fn vm_spec(level: u32, spec: Option<&VmSpec>) -> Result<VmSpec, ApiError> {
     let Some(spec) = spec else {
@@ -64,18 +77,10 @@ pub(crate) fn vm_spec(level: u32, spec: Option<&VmSpec>) -> Result<VmSpec, ApiEr
     }
     check_size("spec.cmdline", spec.cmdline.len(), "bytes", CMDLINE_BYTES_MAX)?;
     spec.cpu_profile = cpu_profile(level, "spec.cpu_profile", &spec.cpu_profile)?;
-    match RestartPolicy::try_from(spec.restart) {
-        Ok(RestartPolicy::Unspecified) => spec.set_restart(RestartPolicy::Never),
-        Ok(_) => {}
-        Err(_) => {
-            return Err(invalid(
-                "spec.restart",
-                format!(
-                    "spec.restart must be 1 (never) or 2 (on failure), got {}",
-                    spec.restart
-                ),
-            ));
-        }
+    restart_policy(level, "spec.restart", spec.restart)?;
+    // The leader resolves the default of a new VM. Entries without a policy keep the meaning that they have always had.
+    if spec.restart() == RestartPolicy::Unspecified {
+        spec.set_restart(RestartPolicy::Never);
     }
     priority("spec.priority", spec.priority)?;
     check_policy("spec.migration_policy", spec.migration_policy)?;

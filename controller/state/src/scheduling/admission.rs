@@ -17,6 +17,7 @@ use crate::scheduling::leaving::{assign_to, simulate_drains};
 use crate::scheduling::placement;
 use crate::scheduling::purpose::Purpose;
 use crate::state::{State, Usage, occupies, spec_of};
+use crate::storage::local_pools::has_local_disks;
 use crate::vms::checks::priority_rank;
 
 /// Sort key for VMs that wait for a host: by priority, then the largest first, because it is the hardest to place.
@@ -88,6 +89,40 @@ fn could_restart(state: &State, spec: &VmSpec) -> bool {
 
 /// The VMs that would not find a host after the failures that the policy must tolerate; `None` if all would.
 pub fn missing_capacity(state: &State) -> Option<Reason> {
+    shortage(state).map(|shortage| shortage.reason())
+}
+
+/// The result of a simulation in which VMs found no host.
+pub(crate) struct Shortage {
+    /// The hosts that were lost.
+    lost: Vec<String>,
+    /// The VMs for which the other hosts lacked the capacity.
+    pub(crate) left: Vec<VmSpec>,
+}
+
+impl Shortage {
+    fn reason(&self) -> Reason {
+        let Self { lost, left } = self;
+        let needed: u64 = left.iter().map(|spec| spec.memory_mib).sum();
+        let mut names: Vec<&str> = left
+            .iter()
+            .take(NAMED_MAX)
+            .map(|spec| spec.name.as_str())
+            .collect();
+        let more = left.len().saturating_sub(NAMED_MAX);
+        let more = (more > 0).then(|| format!("{more} more"));
+        names.extend(more.as_deref());
+        let message = format!(
+            "if {} failed, no host could take {} ({needed} MiB)",
+            lost.join(" and "),
+            names.join(", ")
+        );
+        ApiError::new(Code::NoHostFits, message).into()
+    }
+}
+
+/// The capacity that would be missing after the failures that the policy must tolerate.
+pub(crate) fn shortage(state: &State) -> Option<Shortage> {
     let mut sizes = state.hosts().filter(|host| is_open(host)).map(capacity_mib);
     let first = sizes.next();
     // Skip the second simulation if all hosts have the same capacity, because the result would be the same.
@@ -99,7 +134,7 @@ pub fn missing_capacity(state: &State) -> Option<Reason> {
     missing
 }
 
-fn missing_after(state: &State, loss: Loss) -> Option<Reason> {
+fn missing_after(state: &State, loss: Loss) -> Option<Shortage> {
     let mut later = state.clone();
     simulate_drains(&mut later, None);
     let (mut lost, mut left) = (Vec::new(), Vec::new());
@@ -110,8 +145,9 @@ fn missing_after(state: &State, loss: Loss) -> Option<Reason> {
         if let Some(host) = later.hosts.get_mut(&largest) {
             host.set_state(HostState::Down);
         }
-        // Place the VMs in the same order as a failover.
-        let mut vms: Vec<&Vm> = later.vms_on(&largest).filter(|vm| occupies(vm)).collect();
+        // Place the VMs in the same order as a failover. Local volumes cannot leave a lost host, so their VMs need no capacity.
+        let can_leave = |vm: &&Vm| occupies(vm) && !has_local_disks(state, spec_of(vm));
+        let mut vms: Vec<&Vm> = later.vms_on(&largest).filter(can_leave).collect();
         vms.sort_by_key(|vm| restart_order(vm));
         let vms: Vec<VmSpec> = vms.into_iter().map(|vm| spec_of(vm).clone()).collect();
         for spec in vms {
@@ -123,24 +159,7 @@ fn missing_after(state: &State, loss: Loss) -> Option<Reason> {
         }
         lost.push(largest);
     }
-    if left.is_empty() {
-        return None;
-    }
-    let needed: u64 = left.iter().map(|spec| spec.memory_mib).sum();
-    let mut names: Vec<&str> = left
-        .iter()
-        .take(NAMED_MAX)
-        .map(|spec| spec.name.as_str())
-        .collect();
-    let more = left.len().saturating_sub(NAMED_MAX);
-    let more = (more > 0).then(|| format!("{more} more"));
-    names.extend(more.as_deref());
-    let message = format!(
-        "if {} failed, no host could take {} ({needed} MiB)",
-        lost.join(" and "),
-        names.join(", ")
-    );
-    Some(ApiError::new(Code::NoHostFits, message).into())
+    (!left.is_empty()).then_some(Shortage { lost, left })
 }
 
 /// Rejects a request if spare capacity is missing (`no_spare`) and the failover policy is enforced.

@@ -18,10 +18,11 @@ use crate::scheduling::placement::{check_cordon, check_data_folder, check_feasib
 use crate::scheduling::purpose::Purpose;
 use crate::state::{State, host_of, occupies, spec_of};
 use crate::storage::images::check_images;
-use crate::storage::local_pools::pool_owner;
+use crate::storage::local_pools::{has_local_disks, pool_owner};
 use crate::vms::boot::check_cd;
 use crate::vms::checks::is_highly_available;
 use crate::vms::cpu::check_cpu;
+use crate::vms::own_host::own_host_only;
 
 /// Maximum number of hosts whose obstacles a message names.
 const HOSTS_NAMED_MAX: usize = 3;
@@ -45,14 +46,29 @@ pub fn failover_obstacle(state: &State, vm: &Vm) -> Option<Reason> {
     Some(why.into_reason(Code::NoHostFits.as_str()))
 }
 
-/// Names the VMs that should run and have a [`failover_obstacle`]; `None` if there are none.
+/// Suitable hosts for each set of requirements, so that similar VMs do not recheck unsuitable hosts.
+#[derive(Default)]
+pub(crate) struct Hints<'a>(BTreeMap<Vec<&'a String>, Vec<&'a Host>>);
+
+impl<'a> Hints<'a> {
+    pub(crate) fn of(&mut self, state: &'a State, vm: &'a Vm) -> &mut Vec<&'a Host> {
+        self.0.entry(needs(state, spec_of(vm))).or_default()
+    }
+}
+
+/// Whether the VM's owner counts on its failover. Under the default policy, a pin or a local disk is a choice against it.
+fn expects_failover(state: &State, vm: &Vm) -> bool {
+    let spec = spec_of(vm);
+    let is_bound = || vm.left_alone || !spec.host.is_empty() || has_local_disks(state, spec);
+    is_highly_available(vm) && !(spec.restart() == RestartPolicy::Auto && is_bound())
+}
+
+/// Names the VMs that should run and have an unexpected [`failover_obstacle`]; `None` if there are none.
 pub fn vms_without_failover(state: &State) -> Option<Reason> {
-    // Cache suitable hosts per set of requirements, so that similar VMs do not recheck unsuitable hosts.
-    let mut hints: BTreeMap<Vec<&String>, Vec<&Host>> = BTreeMap::new();
-    let vms = state.vms().filter(|vm| is_highly_available(vm));
+    let mut hints = Hints::default();
+    let vms = state.vms().filter(|vm| expects_failover(state, vm));
     let mut found = vms.filter_map(|vm| {
-        let known = hints.entry(needs(state, spec_of(vm))).or_default();
-        let why = obstacle(state, vm, Candidates::Open, known)?;
+        let why = obstacle(state, vm, Candidates::Open, hints.of(state, vm))?;
         Some(text![vm_name(vm), " cannot fail over: ", why])
     });
     let mut named: Vec<Text> = found.by_ref().take(VMS_NAMED_MAX).collect();
@@ -103,17 +119,29 @@ pub(crate) fn obstacle<'a>(
     hints: &mut Vec<&'a Host>,
 ) -> Option<Text> {
     let spec = spec_of(vm);
-    if spec.restart() != RestartPolicy::OnFailure {
+    if !spec.restart().restarts() {
         return None;
     }
     let pin = (!spec.host.is_empty()).then(|| {
         let remedy = "`ctl vm set VM --any-host` unpins it";
         Text::from(format!("it is pinned to {}; {remedy}", spec.host))
     });
-    let bonds: Vec<Text> = local_volumes(state, spec).into_iter().chain(pin).collect();
+    let own_host = local_volumes(state, spec).or_else(|| Some(own_host_only(state, spec)?.message().into()));
+    let bonds: Vec<Text> = own_host.into_iter().chain(pin).collect();
     if !bonds.is_empty() {
         return Some(Text::join(bonds, "; "));
     }
+    missing_host(state, vm, candidates, hints)
+}
+
+/// Why none of the other `candidates` suits the VM, whatever its restart policy is.
+pub(crate) fn missing_host<'a>(
+    state: &'a State,
+    vm: &Vm,
+    candidates: Candidates,
+    hints: &mut Vec<&'a Host>,
+) -> Option<Text> {
+    let spec = spec_of(vm);
     let without_affinity = VmSpec {
         name: spec.name.clone(),
         rules: (spec.rules.iter())

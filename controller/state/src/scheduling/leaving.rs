@@ -2,7 +2,7 @@
 
 use std::cmp::Reverse;
 
-use drover_proto::v1::{DrainPhase, RestartPolicy, Vm};
+use drover_proto::v1::{DrainPhase, Vm};
 
 use crate::hosts::{drain_phase, host_name};
 use crate::scheduling::affinity::are_together;
@@ -16,10 +16,7 @@ pub fn leave_order<'a>(state: &'a State, host: &str) -> Vec<&'a Vm> {
     let mut vms: Vec<&Vm> = state.vms_on(host).filter(|vm| occupies(vm)).collect();
     vms.sort_by_key(|vm| {
         let spec = spec_of(vm);
-        (
-            spec.restart() != RestartPolicy::OnFailure,
-            Reverse(spec.memory_mib),
-        )
+        (!spec.restart().restarts(), Reverse(spec.memory_mib))
     });
     let mut ordered: Vec<&Vm> = Vec::with_capacity(vms.len());
     while !vms.is_empty() {

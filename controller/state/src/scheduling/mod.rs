@@ -16,4 +16,5 @@ mod leaving;
 pub mod placement;
 pub(crate) mod purpose;
 pub mod start_queue;
+pub(crate) mod staying_down;
 pub(crate) mod vm_moves;

@@ -109,6 +109,7 @@ impl State {
                 .collect(),
             bmc_logins: self.bmc_logins.values().cloned().collect(),
             controllers: self.controllers.clone(),
+            has_vital_machine: self.has_vital_machine,
             users: self.users.values().cloned().collect(),
             tokens: self.tokens.values().cloned().collect(),
             join_tokens: self.join_tokens.values().cloned().collect(),
@@ -244,6 +245,7 @@ impl State {
             })?
             .into(),
             controllers: snapshot.controllers,
+            has_vital_machine: snapshot.has_vital_machine,
             users: keyed(snapshot.users, USERS_MAX, "users", |user| Some(user.name.clone()))?.into(),
             tokens: keyed(snapshot.tokens, TOKENS_MAX, "tokens", |token| {
                 Some(token.id.clone())

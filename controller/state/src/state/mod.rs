@@ -100,6 +100,8 @@ pub struct State {
     pub(crate) bmc_logins: CopyOnWrite<BTreeMap<String, BmcLogin>>,
     /// The controllers' IP addresses, sorted.
     pub(crate) controllers: Vec<String>,
+    /// Whether the loss of one controller's machine would pause the guests that have a lease.
+    pub(crate) has_vital_machine: bool,
     pub(crate) users: CopyOnWrite<BTreeMap<String, User>>,
     pub(crate) tokens: CopyOnWrite<BTreeMap<String, Token>>,
     pub(crate) join_tokens: CopyOnWrite<BTreeMap<String, JoinToken>>,
@@ -205,6 +207,7 @@ impl Default for State {
             controller_links: BTreeMap::new(),
             bmc_logins: CopyOnWrite::default(),
             controllers: Vec::new(),
+            has_vital_machine: false,
             users: CopyOnWrite::default(),
             tokens: CopyOnWrite::default(),
             join_tokens: CopyOnWrite::default(),
@@ -441,12 +444,24 @@ impl State {
     }
 }
 
+/// The least default drift margin, ms. It also covers the 200 ms in which a VMM may still send to an NBD server.
+pub(crate) const DRIFT_MARGIN_MS_MIN: u64 = 500;
+
 /// The host timeout that follows from these settings, in ms.
 pub(crate) fn timeout_ms(settings: Settings) -> u64 {
     settings.lease_ms.saturating_add(settings.drift_margin_ms)
 }
 
-/// The default settings of a cluster.
+/// The default drift margin for a lease, in ms. It covers one clock that is slowed and one that is sped up by chrony's default
+/// of 83,333 ppm, which takes 2/11 of the lease, and the kernel's frequency correction of up to 500 ppm on each.
+pub fn default_drift_margin_ms(lease_ms: u64) -> u64 {
+    lease_ms
+        .saturating_mul(185)
+        .div_ceil(1_000)
+        .max(DRIFT_MARGIN_MS_MIN)
+}
+
+/// The settings of a cluster whose first log entry has none. Old logs rely on these values, so a controller sends its own margin.
 pub fn default_settings() -> Settings {
     Settings {
         lease_ms: 5_000,

@@ -47,6 +47,16 @@ pub(crate) fn pool_owner<'a>(state: &'a State, pool: &str) -> Option<&'a Host> {
     state.host(only.as_deref()?)
 }
 
+/// All pools that have a [`pool_owner`].
+pub(crate) fn owned_pools(state: &State) -> BTreeSet<String> {
+    let facts = state.hosts.totals();
+    let pools = facts.pool_hosts.get_or_init(|| only_hosts(state)).keys();
+    pools
+        .filter(|pool| pool_owner(state, pool).is_some())
+        .cloned()
+        .collect()
+}
+
 fn only_hosts(state: &State) -> BTreeMap<String, Option<String>> {
     let mut hosts: BTreeMap<String, Option<String>> = BTreeMap::new();
     for host in state.hosts() {

@@ -2,14 +2,14 @@
 //!
 //! Commands check whether a VM is busy through [`crate::operations::conflicts`].
 
-use drover_proto::v1::{RestartPolicy, Vm, VmPriority, VmState};
+use drover_proto::v1::{Vm, VmPriority, VmState};
 use drover_proto::{ApiError, Code};
 
 use crate::state::{arrival_migration, epoch_of, spec_of};
 
-/// Whether the cluster must keep the VM running.
+/// Whether the cluster must keep the VM running, at least on its own host. See also [`fails_over`].
 pub(crate) fn is_highly_available(vm: &Vm) -> bool {
-    spec_of(vm).restart() == RestartPolicy::OnFailure && vm.desired_running && !vm.deleting
+    spec_of(vm).restart().restarts() && vm.desired_running && !vm.deleting
 }
 
 /// Whether the VM starts elsewhere automatically when its host is lost.

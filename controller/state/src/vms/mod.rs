@@ -13,6 +13,7 @@ mod host_only_flags;
 pub(crate) mod io_limits;
 pub(crate) mod left_behind;
 pub(crate) mod note;
+pub(crate) mod own_host;
 pub(crate) mod power;
 pub(crate) mod restore_waits;
 pub(crate) mod run_cpu;

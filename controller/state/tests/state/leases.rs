@@ -19,14 +19,14 @@ pub fn agent(host: &str, boot_id: &str, installation: &str) -> Kind {
     })
 }
 
-fn confirm_off(host: &str) -> Kind {
+pub fn confirm_off(host: &str) -> Kind {
     Kind::ConfirmHostOff(ConfirmHostOffRequest {
         name: host.into(),
         ..ConfirmHostOffRequest::default()
     })
 }
 
-fn set(vm: &str, restart: RestartPolicy) -> Kind {
+pub fn set(vm: &str, restart: RestartPolicy) -> Kind {
     Kind::SetVmAvailability(SetVmAvailabilityRequest {
         vm: vm.into(),
         restart: restart.into(),

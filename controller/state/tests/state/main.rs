@@ -80,6 +80,7 @@ mod notes;
 mod notices;
 mod notify_settings;
 mod operations;
+mod own_host;
 mod pending_detaches;
 mod placement;
 mod policy_effects;

@@ -220,6 +220,7 @@ fn the_gateway_of_an_isolated_network_learns_the_public_addresses() {
     c.ok(host("host3", |spec| spec.migration_ip = "192.0.2.3".into()));
     c.ok(Kind::NoteControllers(NoteControllers {
         addresses: vec!["192.0.2.1".into(), "10.0.0.1".into()],
+        has_vital_machine: false,
     }));
     assert_eq!(served(&c).cluster_addresses, ["192.0.2.1", "192.0.2.3"]);
     c.ok(join(2, osd(2, CephPhase::Ready)));

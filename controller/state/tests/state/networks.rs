@@ -365,6 +365,7 @@ fn allocation_uses_the_range_and_skips_excluded_and_cluster_addresses() {
     let mut c = new_cluster();
     c.ok(Kind::NoteControllers(NoteControllers {
         addresses: vec!["10.2.0.12".into(), "fd00::1".into(), "c3.lan".into()],
+        has_vital_machine: false,
     }));
     let mut host = host_spec("host2");
     (host.agent_addr, host.migration_ip) = ("10.2.0.13:7101".into(), "10.2.0.14".into());

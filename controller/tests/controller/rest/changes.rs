@@ -111,10 +111,26 @@ async fn a_note_is_set_kept_and_removed() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_new_vm_is_highly_available_unless_it_depends_on_one_controller() {
+    for (controllers, obstacle) in [(1, json!("controller-machine")), (3, json!(null))] {
+        let cluster = Cluster::start(controllers, &patient()).await;
+        let program = with_vms(&cluster, 0, &[]).await;
+        let is_noted = || cluster.node(0).read(|state| state.has_vital_machine()) == (controllers == 1);
+        crate::support::until("the controllers' machines", || is_noted().then_some(())).await;
+        let new = json!({"name": "web", "kernel": "probe", "memory_mib": 64});
+        let vm = program.post("/vms", new).await.done();
+        assert_eq!(vm["spec"]["restart"], "auto");
+        assert_eq!(vm["own_host_only"]["kind"], obstacle);
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn redfish_reports_whether_a_vm_starts_again_after_a_power_cut() {
     let cluster = Cluster::start(1, &patient()).await;
     let program = with_vms(&cluster, 0, &["web"]).await;
     for (change, autostart, policy) in [
+        (json!({"priority": "low"}), false, "LastState"),
+        (json!({"restart": "never"}), false, "AlwaysOff"),
         (json!({"autostart": true}), true, "LastState"),
         (json!({"priority": "high"}), true, "LastState"),
         (json!({"autostart": false}), false, "AlwaysOff"),

@@ -116,6 +116,7 @@ pub fn create(name: &str) -> v1::CreateVmRequest {
         vcpus: 1,
         memory_mib: 64,
         kernel: "probe".into(),
+        restart: v1::RestartPolicy::Never.into(),
         ..Default::default()
     };
     v1::CreateVmRequest {

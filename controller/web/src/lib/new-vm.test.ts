@@ -15,7 +15,6 @@ test("a VM from an image gets a copy of it as its first disk", () => {
     name: "web",
     vcpus: 2,
     memory_mib: 2048,
-    restart: "on-failure",
     labels: [],
     disks: [{ volume: "web-root" }],
     nics: [{ network: "lan" }],

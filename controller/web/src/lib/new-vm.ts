@@ -56,7 +56,7 @@ export const EMPTY_VM: NewVmForm = {
   maxVcpus: "",
   memoryMib: "2048",
   network: "",
-  restart: "on-failure",
+  restart: "auto",
   autostart: false,
   guestAgent: true,
   labels: [],
@@ -85,6 +85,11 @@ export function labelsOf({ team, labels }: NewVmForm): string[] {
   return [...new Set([...listed(team), ...labels])];
 }
 
+/** The restart policy, unless it is the default: the cluster resolves that, and a clone inherits its policy. */
+function restartOf({ restart }: NewVmForm): Pick<NewVm, "restart"> {
+  return restart === EMPTY_VM.restart ? {} : { restart };
+}
+
 /** The settings that the clone of a template gets from the form. */
 export function changeOfClone(form: NewVmForm): VmChange {
   const sshKeys = listed(form.sshKeys, "\n");
@@ -93,7 +98,7 @@ export function changeOfClone(form: NewVmForm): VmChange {
     vcpus: Number(form.vcpus),
     max_vcpus: form.maxVcpus === "" ? null : Number(form.maxVcpus),
     memory_mib: Number(form.memoryMib),
-    restart: form.restart,
+    ...restartOf(form),
     autostart: form.autostart,
     labels: labelChange([form.team], labelsOf(form)),
     ...(hasCloudInit && { cloud_init: { ssh_keys: sshKeys, user_data: form.userData } }),
@@ -109,7 +114,7 @@ export function vmOf(form: NewVmForm, image: BootImage = null): NewVm {
     vcpus: Number(form.vcpus),
     ...(form.maxVcpus !== "" && { max_vcpus: Number(form.maxVcpus) }),
     memory_mib: Number(form.memoryMib),
-    restart: form.restart,
+    ...restartOf(form),
     ...(form.autostart && { autostart: true }),
     ...(!form.guestAgent && { guest_agent: false }),
     labels: labelsOf(form),

@@ -6,6 +6,7 @@ import { readAhead, useLive } from "../api/live";
 import { forbidden, labelsOfNewVm } from "../api/session";
 import { cluster, hosts, problems } from "../api/sources";
 import type { Cluster, Host } from "../api/types";
+import { vmsStayingDown } from "../lib/availability";
 import { count, counted, mib } from "../lib/format";
 import { addresses } from "../lib/links";
 import { type Matter, mattersOf } from "../lib/problems";
@@ -50,6 +51,7 @@ export function OverviewPage() {
       <Panel title="Hosts" flush actions={<a href="/add/host">Add a host</a>}>
         <Loaded live={hostsNow}>{(all) => <HostTable hosts={all} />}</Loaded>
       </Panel>
+      {clusterNow.value && <StayingDown cluster={clusterNow.value} />}
       <Panel title="Controllers" flush>
         <Loaded live={clusterNow}>{(found) => <Controllers cluster={found} />}</Loaded>
       </Panel>
@@ -101,7 +103,14 @@ function MatterLine({ matter }: { matter: Matter }) {
   );
 }
 
-function Figures({ cluster: { policy, no_spare, spare_known }, hosts }: { cluster: Cluster; hosts: Host[] }) {
+function Figures({ cluster: found, hosts }: { cluster: Cluster; hosts: Host[] }) {
+  const { policy, no_spare, spare_known } = found;
+  const down = vmsStayingDown(found);
+  const [verdict, detail] = no_spare
+    ? ["No", unbroken(no_spare.message)]
+    : down > 0
+      ? ["Partly", `${counted(down, "running VM")} would stay down`]
+      : ["Yes", "All VMs could restart on the remaining hosts"];
   const up = hosts.filter(({ state }) => state === "up");
   const sum = (of: (host: Host) => number) => up.reduce((total, host) => total + of(host), 0);
   // Cordoned hosts contribute no free memory.
@@ -130,13 +139,39 @@ function Figures({ cluster: { policy, no_spare, spare_known }, hosts }: { cluste
       </div>
       <div>
         <dt>Tolerates {counted(lost, "host failure")}</dt>
-        <dd class={no_spare ? "text-warn" : ""}>{spare_known ? (no_spare ? "No" : "Yes") : "Unknown"}</dd>
-        <dd class="wrap">
-          {spare_known &&
-            (no_spare ? unbroken(no_spare.message) : "All VMs could restart on the remaining hosts")}
-        </dd>
+        <dd class={no_spare ? "text-warn" : ""}>{spare_known ? verdict : "Unknown"}</dd>
+        <dd class="wrap">{spare_known && detail}</dd>
       </div>
     </dl>
+  );
+}
+
+function StayingDown({ cluster: { staying_down } }: { cluster: Cluster }) {
+  if (staying_down.length === 0) return null;
+  return (
+    <Panel title="VMs that would stay down after the loss of their host" flush>
+      <table>
+        <thead>
+          <tr>
+            <th class="number">VMs</th>
+            <th>Reason</th>
+            <th class="wide">Names</th>
+          </tr>
+        </thead>
+        <tbody>
+          {staying_down.map(({ obstacle, vms, names }) => (
+            <tr key={obstacle.kind}>
+              <td class="number">{count(vms)}</td>
+              <td class="wrap">{unbroken(obstacle.message)}</td>
+              <td class="wide wrap">
+                {names.join(", ")}
+                {vms > names.length && ` and ${count(vms - names.length)} more`}
+              </td>
+            </tr>
+          ))}
+        </tbody>
+      </table>
+    </Panel>
   );
 }
 

@@ -27,6 +27,16 @@ test("a silent witness is shown, and the overview warns with the remedy", async 
   await expect(matter).toContainText("bring back host3");
 });
 
+test("the overview counts the VMs that would stay down", async ({ page }) => {
+  const obstacle = { kind: "local-volume", message: "a volume is in a local pool" };
+  const staying_down = [{ obstacle, vms: 3, names: ["db", "web"] }];
+  await serve(page, admin, { "/cluster": { ...cluster, staying_down } });
+  await page.goto("/");
+  await expect(page.getByText("3 running VMs would stay down")).toBeVisible();
+  await expect(page.getByRole("row", { name: obstacle.message })).toContainText("db, web and 1 more");
+  await expect(page.getByText("All VMs could restart")).toHaveCount(0);
+});
+
 test("a cluster without witnesses says why", async ({ page }) => {
   await serve(page, admin, clusterWith({ witnesses: [], witness_obstacle: "too few machines" }));
   await page.goto("/cluster");

@@ -415,9 +415,13 @@ impl Goal {
             (Self::Running, v1::VmState::Running) | (Self::Stopped, v1::VmState::Stopped) => Ok(true),
             // What failed does not run either.
             (Self::Stopped, v1::VmState::Failed) if !vm.desired_running => Ok(true),
-            (Self::Running | Self::Restarted(_), v1::VmState::Failed) if !restarts(vm) => {
+            (Self::Running | Self::Restarted(_), v1::VmState::Failed) if !awaits_restart(vm) => {
                 let reason = vm.reason.clone().unwrap_or_default();
-                let message = format!("{name} failed: {}", reason.message);
+                let sequel = match vm.next_start_ms {
+                    0 => "",
+                    _ => "; the cluster retries until the VM is stopped",
+                };
+                let message = format!("{name} failed: {}{sequel}", reason.message);
                 Err(CliError::new(Exit::Failed, &reason.code, message))
             }
             (Self::Running | Self::Restarted(_), _) if !vm.desired_running => {
@@ -441,9 +445,14 @@ impl Goal {
     }
 }
 
-/// Whether the cluster will start a failed VM again by itself.
-fn restarts(vm: &v1::Vm) -> bool {
-    super::volume_move::highly_available_spec(vm).is_some()
+/// Whether a wait continues until the cluster has restarted a failed VM. Under the default policy it waits for one restart, so
+/// that a VM that cannot start ends the command with its reason.
+fn awaits_restart(vm: &v1::Vm) -> bool {
+    match vm.spec.as_ref().map(v1::VmSpec::restart) {
+        Some(v1::RestartPolicy::OnFailure) => true,
+        Some(v1::RestartPolicy::Auto) => vm.next_start_ms != 0 && vm.restarts == 0,
+        _ => false,
+    }
 }
 
 async fn wait_and_report(session: &Session, args: &VmActionArgs, accepted: v1::Vm, goal: Goal) -> Result<()> {
@@ -547,6 +556,22 @@ mod tests {
                 .exit,
             Exit::Refused
         );
+    }
+
+    #[test]
+    fn under_the_default_policy_a_wait_for_running_outlasts_one_restart() {
+        let reached = |restarts, next_start_ms| {
+            Goal::Running.reached(&v1::Vm {
+                restarts,
+                next_start_ms,
+                ..vm(v1::VmState::Failed, true, v1::RestartPolicy::Auto)
+            })
+        };
+        assert!(!reached(0, 1_000).unwrap());
+        assert_eq!(reached(0, 0).unwrap_err().message, "vm1 failed: it ended");
+        let repeated = reached(1, 2_000).unwrap_err();
+        assert_eq!(repeated.exit, Exit::Failed);
+        assert!(repeated.message.contains("the cluster retries"));
     }
 
     #[test]

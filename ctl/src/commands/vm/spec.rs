@@ -91,7 +91,8 @@ pub struct CreateArgs {
     /// Leave out the port for qemu-guest-agent
     #[arg(long, help_heading = DEVICES)]
     pub no_guest_agent: bool,
-    /// Restart policy: never, or on-failure (highly available: also if its host is lost) [default: never]
+    /// Restart policy: on-failure (highly available: also if its host is lost), auto (the same, but only on its own host
+    /// with an NBD export or fewer than three controller machines), or never [default: auto]
     #[arg(long, value_enum, hide_possible_values = true, value_name = "POLICY", help_heading = PLACEMENT)]
     pub restart: Option<RestartPolicy>,
     /// Start the VM again if it was running when its host lost power or rebooted, even with --restart never
@@ -204,7 +205,7 @@ pub struct SetArgs {
     /// Kernel command line; "" removes it
     #[arg(long, value_name = "TEXT", help_heading = BOOT)]
     pub cmdline: Option<String>,
-    /// Restart policy: never, or on-failure (highly available: also if its host is lost)
+    /// Restart policy: auto, on-failure or never; see `ctl vm create --help`
     #[arg(long, value_enum, hide_possible_values = true, value_name = "POLICY", help_heading = PLACEMENT)]
     pub restart: Option<RestartPolicy>,
     /// Start the VM again if it was running when its host lost power or rebooted, even with --restart never

@@ -11,7 +11,7 @@ use crate::{BootDevice, BootMode, Priority, RestartPolicy};
 /// A new VM.
 #[derive(Debug, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
-#[schema(example = json!({"name": "web", "vcpus": 2, "memory_mib": 1024, "disks": [{"volume": "web"}], "nics": [{"network": "lan"}], "restart": "on-failure", "start": true}))]
+#[schema(example = json!({"name": "web", "vcpus": 2, "memory_mib": 1024, "disks": [{"volume": "web"}], "nics": [{"network": "lan"}], "start": true}))]
 pub struct NewVm {
     /// Name of the VM: 1 to 63 lower-case letters, digits and inner hyphens.
     pub name: String,
@@ -44,7 +44,7 @@ pub struct NewVm {
     /// CPU profile: `cluster` (the features that all hosts have), `baseline`, `x86-64-v2`, `x86-64-v3` or `host`.
     /// Default: `cluster`, or `baseline` until all controllers support `cluster`.
     pub cpu_profile: Option<String>,
-    /// Restart policy. Default: `never`.
+    /// Restart policy. Default: `auto`, or `never` until all controllers support `auto`.
     pub restart: Option<RestartPolicy>,
     /// Priority for placement when capacity is short. Default: `normal`.
     pub priority: Option<Priority>,

@@ -1,4 +1,4 @@
-//! Finds a hung VMM, reports it, and kills it if its VM is highly available.
+//! Finds a hung VMM, reports it, and kills it if its VM is restarted after a failure.
 //!
 //! A VMM counts as hung if it does not answer a grant. Each heartbeat causes a grant, which needs the VMM's main lock.
 //! Unanswered time is counted in one-second steps, so that time in which the agent is stalled does not count.
@@ -9,7 +9,7 @@
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use drover_proto::v1::{MigrationPhase, RestartPolicy, VmDesired, VmRole};
+use drover_proto::v1::{MigrationPhase, VmDesired, VmRole};
 use tokio::sync::watch;
 use tokio::time::sleep;
 
@@ -124,11 +124,7 @@ impl Watchdog {
                 // Include the keeper's latest lease extension, which the VMM may have accepted before it hung.
                 lease_end_ns = lease_end_ns.max(context.keeper.known.borrow().deadline_ns);
             }
-            let restarts = |vm: &VmDesired| {
-                vm.spec
-                    .as_ref()
-                    .is_some_and(|spec| spec.restart() == RestartPolicy::OnFailure)
-            };
+            let restarts = |vm: &VmDesired| vm.spec.as_ref().is_some_and(|spec| spec.restart().restarts());
             if !silence.is_fatal() || boottime_ns() < lease_end_ns || !is_desired(context, vmm, restarts) {
                 continue;
             }

@@ -65,7 +65,7 @@ fn back_up_and_destroy(lab: &Lab) -> Lost {
         "ctl image import /usr/share/drover/probe",
         "ctl network create lan --nat --subnet 10.9.0.0/24",
         "ctl volume create root --size 4MiB",
-        "ctl vm create web --image probe --memory 32MiB --cmdline 'own=4M rate=200 disk=journal' --disk root --nic lan --label env=prod --start --wait",
+        "ctl vm create web --image probe --memory 32MiB --cmdline 'own=4M rate=200 disk=journal' --disk root --nic lan --label env=prod --restart never --start --wait",
     ] {
         lab.on(OLD, command);
     }

@@ -45,6 +45,7 @@ const LIVE_KEYS: [(&str, &[&str]); 6] = [
             "certificate_until_s",
             "no_spare",
             "no_failover",
+            "staying_down",
             "availability",
             // The feature level rises. `start_controllers` checks it.
             "current",

@@ -19,7 +19,7 @@ mod quorums;
 mod unreachable;
 
 use drover_proto::v1::{
-    Availability, AvailabilityWarning, Host, HostCheck, HostState, Member, WitnessHealth,
+    Availability, AvailabilityWarning, Host, HostCheck, HostState, Member, WitnessHealth, WitnessRef,
 };
 use drover_state::State;
 
@@ -30,6 +30,7 @@ use self::machines::Machines;
 use self::quorums::{FAILOVER_AT_RISK, FAILOVER_IMPOSSIBLE, Quorums};
 use super::leader_memory::LeaderMemory;
 use super::witnesses::{WitnessStatus, is_reached};
+use crate::consensus::Peer;
 pub(crate) use crate::host_facts::name_of;
 
 /// Maximum number of names listed in one message.
@@ -94,6 +95,28 @@ pub(crate) fn checks(
         .chain(links::check(host))
         .chain(of_cluster)
         .collect()
+}
+
+/// Whether the loss of one machine of these `voters` would pause the guests that have a lease.
+///
+/// Every controller and witness counts as working. Otherwise the reboot of one controller would make VMs give up their leases,
+/// and a host that is lost meanwhile would have no failover.
+pub(crate) fn has_vital_machine(state: &State, voters: &[Peer]) -> bool {
+    let member = |peer: &Peer| Member {
+        name: peer.name.clone(),
+        addr: peer.addr.clone(),
+        role: "follower".to_owned(),
+        ..Member::default()
+    };
+    let witness = |witness: &WitnessRef| WitnessHealth {
+        name: witness.name.clone(),
+        is_controller: witness.is_controller,
+        addrs: witness.addrs.clone(),
+        ..WitnessHealth::default()
+    };
+    let members: Vec<Member> = voters.iter().map(member).collect();
+    let witnesses: Vec<WitnessHealth> = state.witnesses().iter().map(witness).collect();
+    Quorums::new(state, &Machines::new(state, &members), &members, &witnesses).has_vital_machine()
 }
 
 /// The name of the machine on which the daemon `name` listens at `addr`. It is the name of that machine's host, if it has one.

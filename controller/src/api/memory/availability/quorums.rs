@@ -103,6 +103,18 @@ impl<'a> Quorums<'a> {
         losses.iter().map(|loss| loss.name().to_owned()).collect()
     }
 
+    /// Whether the loss of one controller's machine would leave a majority of neither the controllers nor the witnesses.
+    pub(super) fn has_vital_machine(&self) -> bool {
+        let mut losses = self
+            .controllers
+            .iter()
+            .map(|voter| Some(Loss::Machine(voter.machine)));
+        losses.any(|loss| {
+            !self.has_majority(&self.controllers, loss)
+                && !self.has_majority(&self.witnesses_for_keepers, loss)
+        })
+    }
+
     /// The warning that failover is impossible, or would be after one more loss.
     pub(super) fn warning(&self) -> Option<AvailabilityWarning> {
         let (mut lost, mut at_risk) = (Vec::new(), Vec::new());

@@ -19,6 +19,7 @@ use self::images::{images_to_read, name_images};
 use crate::access::{SavedDisks, mapped, saved_cd_scope};
 use crate::apply::boot::new_variables_name;
 use crate::apply::kept_data::volumes_out_of_reach;
+use crate::apply::leases::check_run_not_lost;
 use crate::apply::restore_specs::forget_identity;
 use crate::apply::{Applied, Tx, applied, copy_options};
 use crate::backups::health::is_lost;
@@ -316,7 +317,7 @@ impl Tx<'_> {
             check_chosen_volumes(asked, saved, now)?;
         }
         if let Some(vm) = now {
-            check_replaceable(vm)?;
+            check_replaceable(self.state, vm)?;
         }
         check_name_not_restored(state, "vm", name)?;
         let (mut slots, mut volumes, mut replaced) = (Vec::new(), Vec::<Volume>::new(), Vec::<Volume>::new());
@@ -450,7 +451,7 @@ impl Tx<'_> {
     ) -> Applied {
         let name = task.restored_vm.as_str();
         let vm = self.known_vm("vm", name)?;
-        check_replaceable(vm)?;
+        check_replaceable(self.state, vm)?;
         let labels = spec_of(vm).labels.clone();
         let of_sizes = size_note(self.state, task);
         let names = self.install_volumes(task, &labels)?;
@@ -476,7 +477,7 @@ impl Tx<'_> {
     }
 
     fn spec_in_place(&self, vm: &Vm, saved: &Saved) -> Result<VmSpec, ApiError> {
-        check_replaceable(vm)?;
+        check_replaceable(self.state, vm)?;
         let now = spec_of(vm);
         let spec = VmSpec {
             devices_revision: now.devices_revision + 1,
@@ -639,7 +640,8 @@ impl Tx<'_> {
     }
 }
 
-fn check_replaceable(vm: &Vm) -> Result<(), ApiError> {
+fn check_replaceable(state: &State, vm: &Vm) -> Result<(), ApiError> {
+    check_run_not_lost(state, vm)?;
     if vm.deleting || !matches!(vm.state(), VmState::Stopped | VmState::Failed) {
         let remedy = "only a stopped VM can be restored in place: stop it first, or restore the backup as a new VM with `--as NAME`";
         return Err(wrong_vm_state(&spec_of(vm).name, vm, remedy));

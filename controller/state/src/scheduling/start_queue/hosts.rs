@@ -4,12 +4,12 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use drover_proto::ApiError;
-use drover_proto::v1::{Vm, VmState};
+use drover_proto::v1::{FailoverObstacle, Host, Vm, VmState};
 
 use super::claims::needs_host;
 use crate::scheduling::affinity::{group_members, required_groups};
 use crate::scheduling::placement::{check_data_folder, check_host, risk, select_host_among};
-use crate::state::{State, host_of, occupies, spec_of};
+use crate::state::{State, epoch_of, host_of, occupies, spec_of};
 use crate::storage::snapshots::start_purpose;
 use crate::storage::volumes::check_pools;
 use crate::vms::checks::{awaits_first_report, is_highly_available};
@@ -114,8 +114,7 @@ pub(super) fn choose(
 
     // After a power cut, prefer the previous host: all VMs fitted there, and some can run nowhere else.
     let own = host_of(vm);
-    if vm.ordered_start
-        && risk_of(own) == 0
+    if (vm.ordered_start && risk_of(own) == 0 || restarts_on_own_host(state, vm))
         && check_host(state, spec, purpose, own).is_ok()
         && takes_group(own)
     {
@@ -149,6 +148,16 @@ pub(super) fn choose(
     Ok(other
         .filter(|host| risk_of(host) <= risk_of(&best))
         .map_or(Choice::Later(best), Choice::Now))
+}
+
+/// Whether the VM restarts only on its own host, and its guest has failed there. A host on which the VM could not even start,
+/// or which has a problem, is left like any other.
+fn restarts_on_own_host(state: &State, vm: &Vm) -> bool {
+    let is_healthy = |host: &Host| risk(state, spec_of(vm), None, host) == 0;
+    vm.own_host_only() != FailoverObstacle::Unspecified
+        && vm.restarts > 0
+        && vm.seen_epoch == epoch_of(vm)
+        && state.host(host_of(vm)).is_some_and(is_healthy)
 }
 
 /// The other VMs that must share the VM's host, including transitively through members that need a host.

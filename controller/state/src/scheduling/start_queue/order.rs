@@ -14,7 +14,7 @@ use drover_proto::v1::{Vm, VmState};
 
 use crate::limits::BOOT_WAIT_MS;
 use crate::state::{State, occupies};
-use crate::vms::checks::{fails_over, has_autostart, priority_rank};
+use crate::vms::checks::{fails_over, has_autostart, is_highly_available, priority_rank};
 
 /// Tracks the highest priority rank that other VMs must wait for; `u8::MAX` if there is none.
 pub(super) struct StartOrder<'a> {
@@ -54,10 +54,14 @@ impl<'a> StartOrder<'a> {
     fn awaited(&self) -> u8 {
         let (state, delay_ms) = (self.state, self.state.settings.start_delay_ms);
         let age_ms = |time_ms| self.now_ms.saturating_sub(time_ms);
+        let returns_with_host = |vm: &Vm| is_highly_available(vm) || has_autostart(vm);
         let may_return = |vm: &&Vm| match state.grace_period() {
-            Some(_) => fails_over(vm) || has_autostart(vm),
+            Some(_) => returns_with_host(vm),
             None => {
-                delay_ms > 0 && !fails_over(vm) && has_autostart(vm) && age_ms(vm.changed_ms) < BOOT_WAIT_MS
+                delay_ms > 0
+                    && !fails_over(vm)
+                    && returns_with_host(vm)
+                    && age_ms(vm.changed_ms) < BOOT_WAIT_MS
             }
         };
         let boots =

@@ -4,6 +4,7 @@ import { useLive } from "../../api/live";
 import { hostLoad } from "../../api/load";
 import { host as hostSource, vmsOnHost } from "../../api/sources";
 import type { Host } from "../../api/types";
+import { availabilityOf } from "../../lib/availability";
 import { counted, mib } from "../../lib/format";
 import { addresses } from "../../lib/links";
 import { at, withQuery } from "../../lib/path";
@@ -138,9 +139,7 @@ function VmsPanel({ host }: { host: string }) {
                       <td class="wide">
                         {counted(vm.spec.vcpus, "vCPU")}, {mib(vm.spec.memory_mib)}
                       </td>
-                      <td class="wide muted">
-                        {vm.spec.restart === "on-failure" ? "highly available" : "no automatic restart"}
-                      </td>
+                      <td class="wide muted">{availabilityOf(vm)}</td>
                     </tr>
                   );
                 })}

@@ -85,7 +85,7 @@ function Targets({ vm, placement }: { vm: Vm; placement: Placement }) {
         </Notice>
       )}
       {starting.error && <Problem error={starting.error} />}
-      {pool?.shared === false && vm.spec.restart === "on-failure" && (
+      {pool?.shared === false && vm.spec.restart !== "never" && (
         <Notice tone="warn">Pool {pool.name} is not shared: the VM will not be able to fail over.</Notice>
       )}
       <Panel title={placement.host ? `Target host (now on ${placement.host})` : "Target host"} flush>

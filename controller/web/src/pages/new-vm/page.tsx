@@ -6,6 +6,7 @@ import { useLive } from "../../api/live";
 import { forbidden, ownTeams, seesCluster } from "../../api/session";
 import { choices, hosts, networks } from "../../api/sources";
 import type { Task } from "../../api/task";
+import { RESTARTS } from "../../lib/availability";
 import { BOOT_MODES } from "../../lib/boot";
 import { EMPTY_SOURCE, type ImageSource } from "../../lib/images";
 import { defaultNetwork, suggestedNetworks } from "../../lib/networks";
@@ -28,10 +29,7 @@ import { createVm } from "./create";
 import { DiskPanel } from "./disk";
 import { NetworkField, TeamNetworkField } from "./network";
 
-const RESTARTS = [
-  ["on-failure", "on failure, also on another host (highly available)"],
-  ["never", "never"],
-] as const;
+const RESTARTS_OF_CLONE = [["auto", "that of the template"], RESTARTS[1], RESTARTS[2]] as const;
 
 export function NewVmPage() {
   // Label-scoped operators cannot create images and networks.
@@ -145,7 +143,11 @@ export function NewVmPage() {
 function MoreSettings({ form: { values, field } }: { form: Form<NewVmForm> }) {
   return (
     <Folded title="Restart policy, boot mode, user data and labels">
-      <Choice label="Restart policy" {...field("restart")} options={RESTARTS} />
+      <Choice
+        label="Restart policy"
+        {...field("restart")}
+        options={values.boot === "template" ? RESTARTS_OF_CLONE : RESTARTS}
+      />
       <Check checked={values.autostart} onValue={field("autostart").onValue}>
         Autostart: start again after its host lost power or rebooted
       </Check>

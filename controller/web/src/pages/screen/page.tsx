@@ -25,7 +25,7 @@ function obstacleOf({ name, spec, state, wanted_running }: Vm): string | null {
   if (spec.boot === "direct") {
     return `${name} has no screen, because it boots without firmware. Use its console, or stop it and set its boot mode to UEFI or BIOS.`;
   }
-  const restarts = wanted_running && spec.restart === "on-failure";
+  const restarts = wanted_running && spec.restart !== "never";
   const hasEnded = state === "stopped" || (state === "failed" && !restarts);
   return hasEnded ? `${name} is not running. Its screen appears here when it starts.` : null;
 }

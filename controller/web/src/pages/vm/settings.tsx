@@ -6,6 +6,7 @@ import { forbidden } from "../../api/session";
 import { hosts } from "../../api/sources";
 import type { Vm } from "../../api/types";
 import { isOff } from "../../api/vm-actions";
+import { availabilityOf, RESTARTS } from "../../lib/availability";
 import { bytes, counted, mib } from "../../lib/format";
 import { policyInWords } from "../../lib/migration-policy";
 import { changeOf, formOf, type VmForm } from "../../lib/vm-change";
@@ -20,11 +21,6 @@ import { SizeField } from "../../parts/size-field";
 import { say } from "../../parts/toasts";
 import { BootFields } from "./boot-fields";
 import { RulesField } from "./rules-field";
-
-const RESTARTS = [
-  ["on-failure", "on failure, also on another host (highly available)"],
-  ["never", "never; the VM keeps running without controllers"],
-] as const;
 
 const PRIORITIES = [
   ["high", "high: started first after the loss of a host"],
@@ -54,7 +50,7 @@ export function SettingsPanel({ vm, etag }: { vm: Vm; etag: string | null }) {
         facts={[
           ["Size", `${counted(spec.vcpus, "vCPU")}, ${mib(spec.memory_mib)}`],
           ["Hot-add limit", spec.max_vcpus !== null && counted(spec.max_vcpus, "vCPU")],
-          ["Restart policy", spec.restart === "on-failure" ? "on failure (highly available)" : "never"],
+          ["Restart policy", `${spec.restart} (${availabilityOf(vm)})`],
           ["Autostart", spec.autostart && "yes"],
           ["Guest agent", !spec.guest_agent && "no port"],
           ["Priority", spec.priority !== "normal" && spec.priority],

@@ -60,7 +60,12 @@ export function Standing({ vm }: { vm: Vm }) {
           The VM is migrating.
         </Notice>
       )}
-      {vm.no_failover && <Notice tone="warn">No failover: {vm.no_failover.message}</Notice>}
+      {vm.no_failover &&
+        (vm.spec.restart === "auto" ? (
+          <Notice tone="info">The VM restarts only on its own host: {vm.no_failover.message}</Notice>
+        ) : (
+          <Notice tone="warn">No failover: {vm.no_failover.message}</Notice>
+        ))}
       {vm.broken_rules.length > 0 && (
         <Notice tone="warn">
           The VM's host does not meet these placement rules: {vm.broken_rules.join(", ")}

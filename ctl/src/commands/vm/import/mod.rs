@@ -18,7 +18,7 @@ use clap::Args;
 use drover_ovf::Choice;
 use drover_proto::{Code, rpc, v1};
 use drover_views::requests::NewNic;
-use drover_views::{BootMode, VmView};
+use drover_views::{BootMode, RestartPolicy, VmView};
 use serde::Serialize;
 use tokio::io::AsyncReadExt;
 
@@ -26,6 +26,7 @@ use self::plan::{Loss, Plan, Source};
 use super::devices::parse_nic;
 use super::{Goal, await_goal};
 use crate::bar::Bar;
+use crate::commands::volume_move::warn_of_failover_obstacle;
 use crate::commands::{Session, parse_name};
 use crate::failure::{CliError, Exit, Result};
 use crate::interrupt::Interrupts;
@@ -81,6 +82,9 @@ pub struct ImportArgs {
         value_name = "PARTS"
     )]
     pub without: Vec<Loss>,
+    /// Restart policy: auto, on-failure or never; see `ctl vm create --help` [default: auto]
+    #[arg(long, value_enum, hide_possible_values = true, value_name = "POLICY")]
+    pub restart: Option<RestartPolicy>,
     /// Start the VM again if it was running when its host lost power or rebooted
     #[arg(long)]
     pub autostart: bool,
@@ -157,6 +161,11 @@ pub async fn run(session: &Session, args: &ImportArgs) -> Result<()> {
         session.out.note(&format!("warning: {line}"));
     }
     let mut vm = create::create(session, &mut plan, &mut interrupts).await?;
+    if vm.spec.restart != RestartPolicy::Never
+        && let Ok(created) = session.client.vm(&plan.name).await
+    {
+        warn_of_failover_obstacle(session, &created).await;
+    }
     if args.start {
         let started = interrupts.during(start(session, &plan.name)).await;
         let started = started.map_err(|mut failure| {

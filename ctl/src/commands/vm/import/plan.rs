@@ -3,9 +3,9 @@
 use clap::ValueEnum;
 use drover_ovf::{BootDevice, Definition, FileRef, Firmware, Member, Nic, Package, Verifier};
 use drover_proto::v1;
-use drover_views::BootMode;
 use drover_views::requests::NewVm;
 use drover_views::units::bytes;
+use drover_views::{BootMode, RestartPolicy};
 use serde::{Serialize, Serializer};
 use tokio::fs::File;
 use tokio::io::{AsyncReadExt, Take};
@@ -45,6 +45,8 @@ pub struct Plan {
     pub configuration: Option<String>,
     pub vcpus: u32,
     pub memory_mib: u64,
+    /// Restart policy; null for the cluster's default.
+    pub restart: Option<RestartPolicy>,
     /// Whether the VM starts again after its host has lost power or rebooted.
     pub autostart: bool,
     pub boot: BootMode,
@@ -200,6 +202,7 @@ impl Plan {
             configuration: machine.configuration,
             vcpus: args.vcpus.or(machine.vcpus).unwrap_or_else(NewVm::default_vcpus),
             memory_mib: memory_mib.ok_or_else(|| missing("memory size", "--memory"))?,
+            restart: args.restart,
             autostart: args.autostart,
             boot,
             boot_order,
@@ -238,6 +241,11 @@ impl Plan {
             name: self.name.clone(),
             vcpus: self.vcpus,
             memory_mib: self.memory_mib,
+            restart: self
+                .restart
+                .map(v1::RestartPolicy::from)
+                .unwrap_or_default()
+                .into(),
             autostart: self.autostart,
             boot: v1::BootMode::from(self.boot).into(),
             boot_order: self.boot_devices.clone(),
@@ -365,6 +373,7 @@ impl Detailed for Plan {
         fields.extend(self.configuration.clone().map(|id| ("configuration", id)));
         fields.push(("vcpus", self.vcpus.to_string()));
         fields.push(("memory", bytes(self.memory_mib.saturating_mul(1 << 20))));
+        fields.extend(self.restart.map(|policy| ("restart", policy.to_string())));
         fields.extend(self.autostart.then(|| ("autostart", "yes".to_owned())));
         fields.push(("boot", self.boot.to_string()));
         fields.extend((!self.boot_order.is_empty()).then(|| ("boot order", self.boot_order.join(","))));
