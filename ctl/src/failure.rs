@@ -233,6 +233,7 @@ pub fn exit_for(code: Code) -> Exit {
         | Code::SnapshotInUse
         | Code::SnapshotUnavailable
         | Code::RestoreActive
+        | Code::Protected
         | Code::VolumeChanged
         | Code::VolumeNotReady
         | Code::VolumeMoving

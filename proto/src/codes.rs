@@ -327,6 +327,8 @@ codes! {
     VolumeNotReady = "volume_not_ready", FailedPrecondition;
     /// The volume is being moved to another pool.
     VolumeMoving = "volume_moving", FailedPrecondition;
+    /// The VM or volume is protected from deletion and from restores.
+    Protected = "protected", FailedPrecondition;
     /// The image cannot be read or used as disk content, or a different image already has its name.
     ImageUnusable = "image_unusable", FailedPrecondition;
     /// A snapshot of the VM is in progress.

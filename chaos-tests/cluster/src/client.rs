@@ -443,6 +443,7 @@ impl Client {
             new_addresses: false,
             pool: String::new(),
             copy_options: None,
+            disks_only: false,
         };
         self.restore(request)
     }
@@ -457,6 +458,7 @@ impl Client {
             new_addresses: true,
             pool: String::new(),
             copy_options: None,
+            disks_only: false,
         })
     }
 

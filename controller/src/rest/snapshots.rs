@@ -144,6 +144,8 @@ async fn move_snapshot(
 struct Restoration {
     /// Name of a new VM to create from the snapshot. If absent, the original VM is restored; it must be stopped.
     clone: Option<String>,
+    /// Restore only the disks and the specification, without the memory. Needed if no host has a CPU that suits the snapshot.
+    disks_only: bool,
     /// Give the clone NICs with new MAC and IP addresses, and ask its guest to release the old NICs.
     new_addresses: bool,
     /// Pool for the clone's volumes. Default: their original pools, if available on a host that is up.
@@ -158,7 +160,8 @@ struct Restoration {
 
 /// Restore a snapshot, in place or as a new VM
 ///
-/// With a snapshot of memory the VM starts. With a snapshot of only disks it stays stopped, and a new VM gets new addresses.
+/// With a snapshot of memory the VM starts. With `disks_only`, or a snapshot of only disks, it stays stopped, and a new VM
+/// gets new addresses. A restore that fails changes no disk, and deletes its new VM.
 #[utoipa::path(post, path = "/snapshots/{id}/restore", request_body = Option<Restoration>, responses((status = 200, body = VmView)))]
 async fn restore_snapshot(call: Call, At(id): At<String>, Input(how): Input<Restoration>) -> Answer<VmView> {
     let request = RestoreVmRequest {
@@ -167,6 +170,7 @@ async fn restore_snapshot(call: Call, At(id): At<String>, Input(how): Input<Rest
         snapshot: id,
         clone: how.clone.unwrap_or_default(),
         new_addresses: how.new_addresses,
+        disks_only: how.disks_only,
         pool: how.pool.unwrap_or_default(),
         copy_options: copy_options(how.omit_labels, how.omit_all_labels, how.link_down),
     };

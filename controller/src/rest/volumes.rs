@@ -5,7 +5,7 @@ use axum::response::IntoResponse;
 use drover_proto::v1::controller_server::Controller;
 use drover_proto::v1::{
     CancelVolumeMoveRequest, DeleteVolumeRequest, ListHostsRequest, ListVolumesRequest, MoveVolumeRequest,
-    RenameVolumeRequest, ResizeVolumeRequest, Volume,
+    RenameVolumeRequest, ResizeVolumeRequest, SetVolumeProtectionRequest, Volume,
 };
 use drover_proto::{ApiError, Code, rpc};
 use drover_state::Revised;
@@ -28,6 +28,7 @@ pub(super) fn routes() -> OpenApiRouter<Rest> {
         .routes(routes!(list_volumes, create_volume))
         .routes(routes!(get_volume, resize_volume, delete_volume))
         .routes(routes!(rename_volume))
+        .routes(routes!(set_volume_protection))
         .routes(routes!(move_volume))
         .routes(routes!(cancel_volume_move))
         .routes(routes!(list_pools))
@@ -188,6 +189,29 @@ async fn rename_volume(
         new_name: new.name,
     };
     answer(call.api.rename_volume(call.with(request))).await
+}
+
+/// The protection of a volume.
+#[derive(Debug, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+struct VolumeProtection {
+    /// Whether the cluster refuses to delete the volume, and to replace or abandon its data.
+    protected: bool,
+}
+
+/// Protect a volume from deletion and restores, or end its protection
+#[utoipa::path(post, path = "/volumes/{volume}/protection", request_body = VolumeProtection, responses((status = 200, body = VolumeView)))]
+async fn set_volume_protection(
+    call: Call,
+    At(name): At<String>,
+    Input(protection): Input<VolumeProtection>,
+) -> Answer<VolumeView> {
+    let request = SetVolumeProtectionRequest {
+        request_id: call.id(),
+        name,
+        protected: protection.protected,
+    };
+    answer(call.api.set_volume_protection(call.with(request))).await
 }
 
 /// The target of a move.

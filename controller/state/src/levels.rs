@@ -285,6 +285,12 @@ pub const COPY_RULES: u32 = 4;
 /// A restore keeps the replaced data that is out of reach, and cancels users' earlier backups that are not complete.
 pub const KEPT_DATA: u32 = 4;
 
+/// A restore or an attachment of a backup that has failed or was cancelled is withdrawn, so that it cannot continue later.
+pub const FINAL_FAILURES: u32 = 5;
+
+/// The disks of a snapshot can be restored without its memory, and the errors of a restore advise that.
+pub const DISK_RESTORES: u32 = 5;
+
 /// A rename also changes the subjects of the VM's ended operations.
 pub const RENAMED_SUBJECTS: u32 = 4;
 

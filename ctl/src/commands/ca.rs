@@ -11,6 +11,7 @@ use drover_views::{ClusterView, RevocationView};
 
 use super::{Global, Session};
 use crate::client::Client;
+use crate::confirm::Consent;
 use crate::failure::{CliError, Exit, Result};
 use crate::output::Output;
 use crate::units::instant;
@@ -72,6 +73,9 @@ pub enum CaCommand {
         /// Revoke even if the cluster does not know the user or controller
         #[arg(long, conflicts_with = "file")]
         force: bool,
+        /// Whether to prompt
+        #[command(flatten)]
+        consent: Consent,
     },
     /// List the revoked certificates
     Revoked,
@@ -115,7 +119,12 @@ pub async fn run(global: &Global, command: &CaCommand) -> Result<()> {
             save(&ca, dir, "exported", out)
         }
         CaCommand::Entrust { dir } => entrust(&Session::open(global).await?, dir).await,
-        CaCommand::Revoke { subject, file, force } => {
+        CaCommand::Revoke {
+            subject,
+            file,
+            force,
+            consent,
+        } => {
             let request = v1::RevokeCertificatesRequest {
                 request_id: String::new(),
                 subject: subject.clone().unwrap_or_default(),
@@ -129,6 +138,10 @@ pub async fn run(global: &Global, command: &CaCommand) -> Result<()> {
             if !force {
                 check_known(&session.client, &request.subject).await?;
             }
+            consent.ask_final(&match &subject {
+                Some(subject) => format!("Revoke the certificates of {subject}"),
+                None => "Revoke this certificate".to_owned(),
+            })?;
             revoke(&session, request).await
         }
         CaCommand::Revoked => {

@@ -8,6 +8,7 @@ use drover_views::{CephDaemonView, CephPhase, CephView, prefixed};
 
 use super::{Global, Session};
 use crate::client::{CHECK_TIMEOUT, RetryPolicy};
+use crate::confirm::Consent;
 use crate::failure::{CliError, Exit, Result};
 use crate::output::Output;
 use crate::wait::{Deadline, TimeoutArg, Wait, WaitStatus};
@@ -43,6 +44,8 @@ pub struct RemoveDiskArgs {
     /// Cancel the removal of the disk
     #[arg(long, conflicts_with_all = ["lost", "abandon_data"])]
     cancel: bool,
+    #[command(flatten)]
+    consent: Consent,
     /// Do not wait until the disk is removed
     #[arg(long)]
     no_wait: bool,
@@ -82,6 +85,14 @@ pub async fn run(global: &Global, command: CephCommand) -> Result<()> {
 }
 
 async fn remove_disk(session: &Session, args: RemoveDiskArgs) -> Result<()> {
+    if args.lost {
+        let loss = if args.abandon_data {
+            ", with any data that only it has"
+        } else {
+            ""
+        };
+        (args.consent).ask_final(&format!("Remove {} from Ceph as lost{loss}", args.disk.osd))?;
+    }
     let request = v1::RemoveCephDiskRequest {
         request_id: String::new(),
         host: args.disk.host,

@@ -8,6 +8,7 @@ use drover_views::ClusterView;
 
 use super::Session;
 use crate::client::RetryPolicy;
+use crate::confirm::Consent;
 use crate::failure::{CliError, Exit, Result};
 
 /// `ctl controller …`
@@ -36,6 +37,9 @@ pub enum ControllerCommand {
     Remove {
         /// Name of the controller
         controller: String,
+        /// Whether to prompt
+        #[command(flatten)]
+        consent: Consent,
     },
     /// Change the address of a controller
     Set {
@@ -71,7 +75,11 @@ pub async fn run(session: &Session, command: ControllerCommand) -> Result<()> {
             );
             (add(session, by, addr, controller).await?, sentence)
         }
-        ControllerCommand::Remove { controller: name } => {
+        ControllerCommand::Remove {
+            controller: name,
+            consent,
+        } => {
+            consent.ask_final(&format!("Remove controller {name} and revoke its certificates"))?;
             let sentence = format!("removed {name} from the controllers");
             let request = v1::RemoveControllerRequest { request_id, name };
             (client.ask::<rpc::RemoveController>(request).await?, sentence)

@@ -27,6 +27,7 @@ use tokio::time::timeout;
 use super::{Session, host};
 use crate::bar::Bar;
 use crate::client::RetryPolicy;
+use crate::confirm::Consent;
 use crate::download::download;
 use crate::failure::{CliError, Exit, Result};
 use crate::interrupt::Interrupts;
@@ -57,6 +58,9 @@ pub enum ImageCommand {
     Delete {
         /// Name of the image
         image: String,
+        /// Whether to prompt
+        #[command(flatten)]
+        consent: Consent,
     },
 }
 
@@ -101,7 +105,10 @@ pub async fn run(session: &Session, command: ImageCommand) -> Result<()> {
                 _ = tokio::signal::ctrl_c() => Err(CliError::interrupted("import cancelled")),
             }
         }
-        ImageCommand::Delete { image } => finish(session, &delete(session, &image).await?, "deleted from"),
+        ImageCommand::Delete { image, consent } => {
+            consent.ask_final(&format!("Delete image {image} from all hosts"))?;
+            finish(session, &delete(session, &image).await?, "deleted from")
+        }
     }
 }
 

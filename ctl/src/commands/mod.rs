@@ -7,6 +7,7 @@ pub mod ca;
 pub mod ceph;
 pub mod cluster;
 pub mod controller;
+mod deletion;
 pub mod events;
 pub mod firewall;
 pub mod host;

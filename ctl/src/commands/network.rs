@@ -8,6 +8,7 @@ use drover_views::{NetworkKind, NetworkView};
 use super::network_forward::{self, changed};
 use super::{Session, replacement};
 use crate::client::RetryPolicy;
+use crate::confirm::Consent;
 use crate::failure::{CliError, Result};
 
 /// `ctl network …`
@@ -33,6 +34,9 @@ pub enum NetworkCommand {
     Delete {
         /// Name of the network
         network: String,
+        /// Whether to prompt
+        #[command(flatten)]
+        consent: Consent,
     },
 }
 
@@ -166,7 +170,11 @@ pub async fn run(session: &Session, command: NetworkCommand) -> Result<()> {
         }
         NetworkCommand::Set(args) => set(session, args).await,
         NetworkCommand::Forward(command) => network_forward::run(session, command).await,
-        NetworkCommand::Delete { network: name } => {
+        NetworkCommand::Delete {
+            network: name,
+            consent,
+        } => {
+            consent.ask_final(&format!("Delete network {name}"))?;
             let request = v1::DeleteNetworkRequest { request_id, name };
             let view = changed(session, client.ask::<rpc::DeleteNetwork>(request).await?).await;
             session.out.done(&view, &format!("{} deleted", view.name))

@@ -12,6 +12,7 @@ use drover_views::{NotifyFormat, NotifySeverity, NotifyTargetView, SmtpSecurity}
 use super::backup::{ca_file, credentials};
 use super::{Session, parse_name};
 use crate::client::RetryPolicy;
+use crate::confirm::Consent;
 use crate::failure::{CliError, Result};
 use crate::units::{instant, parse_days, to_ms};
 
@@ -47,6 +48,9 @@ pub enum NotifyCommand {
         /// Name of the target
         #[arg(value_parser = parse_name)]
         name: String,
+        /// Whether to prompt
+        #[command(flatten)]
+        consent: Consent,
     },
 }
 
@@ -177,7 +181,8 @@ pub async fn run(session: &Session, command: NotifyCommand) -> Result<()> {
         NotifyCommand::Test { name } => {
             with_test::<rpc::TestNotifyTarget>(session, v1::TestNotifyTargetRequest { name }, "tested").await
         }
-        NotifyCommand::Remove { name } => {
+        NotifyCommand::Remove { name, consent } => {
+            consent.ask_final(&format!("Remove notification target {name}"))?;
             let request_id = String::new();
             let request = v1::RemoveNotifyTargetRequest { request_id, name };
             let view = NotifyTargetView::from(client.ask::<rpc::RemoveNotifyTarget>(request).await?);

@@ -10,6 +10,7 @@ use drover_views::{CreatedJoinTokenView, CreatedTokenView, TokenView};
 use super::Session;
 use super::user::parse_role;
 use crate::client::RetryPolicy;
+use crate::confirm::Consent;
 use crate::failure::Result;
 use crate::output::print;
 use crate::setup::options::HostOptions;
@@ -32,6 +33,9 @@ pub enum TokenCommand {
     Revoke {
         /// ID of the token
         id: String,
+        /// Whether to prompt
+        #[command(flatten)]
+        consent: Consent,
     },
 }
 
@@ -78,7 +82,8 @@ pub async fn run(session: &Session, command: TokenCommand) -> Result<()> {
             session.out.list_as(tokens, TokenView::from)
         }
         TokenCommand::Create(args) => create(session, args).await,
-        TokenCommand::Revoke { id } => {
+        TokenCommand::Revoke { id, consent } => {
+            consent.ask_final(&format!("Revoke token {id}"))?;
             let request = v1::RevokeTokenRequest {
                 request_id,
                 id: id.clone(),

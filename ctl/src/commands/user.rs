@@ -10,6 +10,7 @@ use drover_views::{Role, UserView, WhoAmIView};
 
 use super::{Session, password};
 use crate::client::{Client, RetryPolicy};
+use crate::confirm::Consent;
 use crate::failure::{CliError, Result};
 
 /// Passwords are hashed slowly on purpose, two at a time.
@@ -51,6 +52,9 @@ pub enum UserCommand {
     Delete {
         /// Name of the user
         user: String,
+        /// Whether to prompt
+        #[command(flatten)]
+        consent: Consent,
     },
 }
 
@@ -135,12 +139,13 @@ pub async fn run(session: &Session, command: UserCommand) -> Result<()> {
             session.out.done(&view, &format!("{} created, {how}", view.name))
         }
         UserCommand::Set(args) => set(session, args).await,
-        UserCommand::Delete { user: name } if name == drover_proto::feature_hold::USER => {
+        UserCommand::Delete { user: name, .. } if name == drover_proto::feature_hold::USER => {
             Err(CliError::usage(format!(
                 "{name} holds the feature level; end the hold with `ctl cluster set --feature-level auto`, which prevents a rollback"
             )))
         }
-        UserCommand::Delete { user: name } => {
+        UserCommand::Delete { user: name, consent } => {
+            consent.ask_final(&format!("Delete user {name} with all tokens"))?;
             let sentence = format!("{name} deleted, its tokens are revoked");
             let request = v1::DeleteUserRequest { request_id, name };
             let view = UserView::from(client.ask::<rpc::DeleteUser>(request).await?);

@@ -1,4 +1,4 @@
-//! `ctl volume create|resize|rename|list|delete`; `export` is in [`volume_export`], `move` in [`volume_move`], `adopt` in
+//! `ctl volume create|resize|rename|set|list|delete`; `export` is in [`volume_export`], `move` in [`volume_move`], `adopt` in
 //! [`pool_scan`].
 
 use clap::{Args, Subcommand};
@@ -8,8 +8,9 @@ use drover_views::{VolumeState, VolumeView};
 
 use super::operation::follow::{Started, with_wait_hint};
 use super::operation::legacy::Job;
-use super::{Session, pool, pool_scan, volume_export, volume_move};
+use super::{Session, deletion, pool, pool_scan, volume_export, volume_move};
 use crate::client::RetryPolicy;
+use crate::confirm::Consent;
 use crate::failure::{CliError, Exit, Result, exit_for};
 use crate::units::parse_mib;
 use crate::wait::{Deadline, TimeoutArg, Wait, WaitArgs, WaitStatus};
@@ -39,6 +40,18 @@ pub enum VolumeCommand {
         /// New name: lower-case letters, digits and '-'
         new_name: String,
     },
+    /// Protect a volume from deletion and restores, or end its protection
+    #[command(group(clap::ArgGroup::new("protection").required(true)))]
+    Set {
+        /// Name of the volume
+        volume: String,
+        /// Refuse to delete the volume, and to replace or abandon its data
+        #[arg(long, group = "protection")]
+        protect: bool,
+        /// Turn --protect off
+        #[arg(long, group = "protection")]
+        no_protect: bool,
+    },
     /// Make a volume of data that `ctl pool scan` lists, without a copy
     Adopt(pool_scan::AdoptArgs),
     /// List volumes and the VMs that use them
@@ -54,6 +67,9 @@ pub enum VolumeCommand {
         /// Keep the volume's file in the pool
         #[arg(long, alias = "keep-content")]
         keep_data: bool,
+        /// Whether to prompt
+        #[command(flatten)]
+        consent: Consent,
     },
 }
 
@@ -117,9 +133,27 @@ pub async fn run(session: &Session, command: VolumeCommand) -> Result<()> {
             let view = VolumeView::from(client.ask::<rpc::RenameVolume>(request).await?);
             session.out.done(&view, &sentence)
         }
+        VolumeCommand::Set { volume, protect, .. } => {
+            let state = if protect { "protected" } else { "not protected" };
+            let sentence = format!("volume {volume} is {state}");
+            let request = v1::SetVolumeProtectionRequest {
+                request_id: String::new(),
+                name: volume,
+                protected: protect,
+            };
+            let view = VolumeView::from(client.ask::<rpc::SetVolumeProtection>(request).await?);
+            session.out.done(&view, &sentence)
+        }
         VolumeCommand::Adopt(args) => pool_scan::adopt(session, args).await,
         VolumeCommand::Export(args) => volume_export::run(session, &args).await,
-        VolumeCommand::Delete { volume, keep_data } => {
+        VolumeCommand::Delete {
+            volume,
+            keep_data,
+            consent,
+        } => {
+            if !keep_data {
+                deletion::confirm_volume(session, consent, &volume).await?;
+            }
             let view = delete(session, &volume, !keep_data).await?;
             let VolumeView { name, pool, .. } = &view;
             let sentence = match keep_data {

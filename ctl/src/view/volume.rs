@@ -24,7 +24,7 @@ impl Tabular for VolumeView {
                 _ if self.unavailable_reason.is_some() => "unavailable".to_owned(),
                 (None, Some(size)) => format!("resizing to {}", bytes(size)),
                 (None, None) => self.state.to_string(),
-            },
+            } + if self.protected { ",protected" } else { "" },
             joined(&self.vms, ","),
             instant(self.created_ms),
         ]

@@ -478,6 +478,7 @@ fn update(mut state: MutexGuard<'_, State>, request: v1::UpdateVmRequest) -> Ans
     }
     spec.guest_agent = request.guest_agent.unwrap_or(spec.guest_agent);
     spec.autostart = request.autostart.unwrap_or(spec.autostart);
+    spec.protected = request.protected.unwrap_or(spec.protected);
     if let Some(note) = request.note {
         spec.note = note;
     }
@@ -1491,6 +1492,20 @@ impl Controller for Service {
         Err(tonic::Status::unimplemented(
             "renames are tested in a real cluster",
         ))
+    }
+
+    async fn set_volume_protection(
+        &self,
+        request: Request<v1::SetVolumeProtectionRequest>,
+    ) -> Answer<v1::Volume> {
+        let request = request.into_inner();
+        let state = self.enter("set_volume_protection", &request.request_id)?;
+        let volume = v1::Volume {
+            name: request.name,
+            protected: request.protected,
+            ..Default::default()
+        };
+        answer(state, volume)
     }
 
     async fn rename_volume(&self, _: Request<v1::RenameVolumeRequest>) -> Answer<v1::Volume> {

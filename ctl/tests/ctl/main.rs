@@ -37,6 +37,7 @@ mod migration_policy;
 mod network;
 mod notify;
 mod operation;
+mod protection;
 mod publication;
 mod quota;
 mod screen;

@@ -197,6 +197,8 @@ pub struct SpecView {
     pub labels: Vec<String>,
     /// Free text for people, which may have several lines; null if there is none.
     pub note: Option<String>,
+    /// Whether the cluster refuses to delete the VM, and to replace or abandon the data of its writable disks.
+    pub protected: bool,
     /// Disks of the VM, in boot order.
     pub disks: Vec<DiskView>,
     /// NICs of the VM, in the order of their slots.
@@ -246,6 +248,7 @@ impl From<v1::VmSpec> for SpecView {
             rules,
             labels,
             note,
+            protected,
             disks: _,
             nics,
             disk_limits,
@@ -298,6 +301,7 @@ impl From<v1::VmSpec> for SpecView {
             placement_rules: rules,
             labels,
             note: some(note),
+            protected,
             disks,
             nics: nics.into_iter().map(NicView::from).collect(),
             disk_limits: IoLimitsView::from_proto(disk_limits),

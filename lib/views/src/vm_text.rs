@@ -233,6 +233,7 @@ impl VmView {
         rows.extend(self.io_limits_line().map(|limits| ("i/o limits", limits)));
         rows.extend(spec.migration_policy.row());
         rows.extend(some(spec.labels.join(", ")).map(|labels| ("labels", labels)));
+        rows.extend(spec.protected.then(|| ("protected", "yes".to_owned())));
         rows.extend(spec.note.clone().map(|note| ("note", note)));
         rows
     }
@@ -256,9 +257,10 @@ impl VmView {
             rules => format!(", {}", rules.join(", ")),
         };
         let autostart = if self.spec.autostart { ", autostart" } else { "" };
+        let protected = if self.spec.protected { ", protected" } else { "" };
         let unit = if *vcpus == 1 { "vCPU" } else { "vCPUs" };
         format!(
-            "{}: {vcpus} {unit}{}, {memory_mib} MiB, restart {restart}{autostart}, priority {priority}{host}{rules}",
+            "{}: {vcpus} {unit}{}, {memory_mib} MiB, restart {restart}{autostart}, priority {priority}{host}{rules}{protected}",
             self.name,
             self.spec.vcpu_maximum()
         )

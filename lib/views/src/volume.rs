@@ -178,6 +178,8 @@ pub struct VolumeView {
     pub content: Option<u64>,
     /// Names of the VMs that have the volume as a disk.
     pub vms: Vec<String>,
+    /// Whether the cluster refuses to delete the volume, and to replace or abandon its data.
+    pub protected: bool,
     /// Labels whose roles apply to the volume while no VM has it.
     pub kept_for: Vec<String>,
     /// Whether backups of VMs leave the volume out.
@@ -240,6 +242,7 @@ impl From<v1::Volume> for VolumeView {
             stored_name,
             shown_name: _,
             variables_of: _,
+            protected,
             kept_for,
             backup_excluded,
             operation,
@@ -278,6 +281,7 @@ impl From<v1::Volume> for VolumeView {
             used,
             content: some(content),
             vms,
+            protected,
             kept_for,
             backup_excluded,
             created_ms,

@@ -1,10 +1,13 @@
 //! A guest's memory and disk go back to one instant, in the same VM or in a clone, and a process that dies leaves nothing half finished.
 
+use std::path::PathBuf;
+
 use drover_chaos_cluster::points::{
     AFTER_BEGIN_RESTORE, AFTER_NAMING, AFTER_RESTORE_COPY, AFTER_SNAPSHOT, BEFORE_BEGIN_RESTORE,
     BEFORE_NAMING, BEFORE_SNAPSHOT,
 };
 use drover_proto::Code;
+use drover_proto::fd_passing::SNAPSHOT_MEMORY;
 use drover_proto::v1::{Snapshot, SnapshotPhase, VmDisk, VmSpec, VmState};
 
 use super::volumes::acknowledged;
@@ -96,6 +99,57 @@ fn a_writing_guest_outside_of_a_sandbox_goes_back_to_one_instant_and_runs_beside
     if let Some(cluster) = Cluster::with_sandbox_or_skip(&Settings::default(), "off") {
         goes_back_and_runs_beside_itself(&cluster);
     }
+}
+
+#[test]
+fn a_failed_restore_keeps_the_newer_disk_and_the_disks_restore_without_memory() {
+    let Some(cluster) = cluster_with(&SNAPSHOTS) else {
+        return;
+    };
+    let mut console = boot_with_journal(&cluster);
+    let before = acknowledged(&cluster, &mut console, 1);
+    cluster.client.create_snapshot(VM, "nightly").expect("it runs");
+    ready(&cluster.client.await_snapshot(VM, "nightly"));
+    let after = acknowledged(&cluster, &mut console, 6);
+    stop(&cluster);
+    let newer = cluster.volume_file("data");
+    let restore = |options: &[&str]| {
+        let mut ctl = cluster.ctl();
+        ctl.args(["vm", "snapshot", "restore", VM, "nightly"])
+            .args(options);
+        ctl.output().expect("ctl starts")
+    };
+
+    let first_in = |folder: PathBuf| {
+        let mut entries = std::fs::read_dir(folder).expect("it can be read").flatten();
+        entries.next().expect("it has an entry").path()
+    };
+    let folder = first_in(first_in(
+        cluster.volume_folder("data").with_file_name(".snapshots"),
+    ));
+    let (memory, hidden) = (folder.join(SNAPSHOT_MEMORY), folder.join("hidden"));
+    std::fs::rename(&memory, &hidden).expect("the snapshot has memory");
+    for options in [&[][..], &["--as", CLONE]] {
+        let failed = restore(options);
+        assert_eq!(failed.status.code(), Some(1), "{failed:?}");
+    }
+    std::fs::rename(&hidden, &memory).expect("it can be renamed");
+    assert_eq!(
+        cluster.client.vm(CLONE).expect_err("it is deleted").code,
+        Code::VmNotFound
+    );
+    boot_again(&cluster).journal_found(after);
+    assert_eq!(cluster.volume_file("data"), newer);
+
+    stop(&cluster);
+    let restored = restore(&["--disks-only"]);
+    assert!(restored.status.success(), "{restored:?}");
+    assert_eq!(
+        cluster.client.vm(VM).expect("it exists").state(),
+        VmState::Stopped
+    );
+    let found = boot_again(&cluster).journal_found(before).sequence;
+    assert!(found < after, "{found} on the disk, {after} after the snapshot");
 }
 
 fn goes_back_and_runs_beside_itself(cluster: &Cluster) {

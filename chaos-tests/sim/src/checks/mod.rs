@@ -21,6 +21,7 @@ mod schedules;
 mod settled;
 mod teams;
 mod testimony;
+mod undo;
 mod witnesses;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -84,6 +85,7 @@ struct Log {
     gate: ceph::Gate,
     teams: teams::Teams,
     priorities: Priorities,
+    protections: undo::Protections,
     /// A restored cluster adopts objects without their operations, so they are forgotten with the log.
     temporaries: Temporaries,
     /// The volumes that were deleted with their content.

@@ -9,7 +9,7 @@ use drover_state::levels::{FEATURE_LEVEL, OWN_HOST_RESTARTS};
 use drover_state::{State, broken_references, epoch_of, host_of, occupies, power, uuid_of};
 
 use super::room::spec_of;
-use super::{Memory, Wanted, defaults};
+use super::{Memory, Wanted, defaults, undo};
 use crate::controller::Controller;
 use crate::identities::{TEAM_LABEL, TEAM_USER};
 use crate::kernel::{self, ProcessId};
@@ -54,6 +54,8 @@ impl Memory {
                 self.outages.follow(state);
                 self.log.priorities.follow(state, &self.outages);
                 self.log.temporaries.follow(state);
+                self.log.protections.follow(state);
+                undo::check_restores(state);
                 self.log.backups.follow(state);
                 if has_ceph() {
                     self.log.gate.follow(state);

@@ -136,6 +136,7 @@ pub const COMMANDS: &[Command] = &[
             autostart: chance(25).then_some(!spec.autostart), migration_policy: chance(25).then(migration_policy_change),
             memory_target_mib: chance(30).then(|| one_of([0, 64, 128])), set_labels: sometimes(30, team_label()),
             note: chance(15).then(|| sometimes(80, name("note\n", 3))),
+            protected: chance(if spec.protected { 60 } else { 8 }).then_some(!spec.protected),
             memory_mib: sometimes(offline, 256), cpu_profile: sometimes(offline, "baseline".to_owned()),
             cmdline: chance(offline).then(|| name("try=", 3)), clear_cloud_init: chance(offline), cloud_init: chance(offline).then(cloud_init),
             boot: if spec.kernel.is_empty() { sometimes(offline, boot_mode()) } else { 0 },
@@ -174,7 +175,7 @@ pub const COMMANDS: &[Command] = &[
     command!("RestoreVm", 5, |of| let snapshot = of.snapshot(|snapshot| snapshot.phase() == SnapshotPhase::Ready)?;
         let is_stopped = of.0.vm(&snapshot.vm).is_some_and(|vm| !vm.desired_running);
         let clone = if is_stopped && chance(85) { String::new() } else { of.new_vm_name()? };
-        RestoreVmRequest { vm: snapshot.vm.clone(), snapshot: snapshot.id.clone(), new_addresses: !clone.is_empty(), pool: sometimes(if clone.is_empty() { 0 } else { 20 }, pool_name()), copy_options: copy_options().filter(|_| !clone.is_empty()), clone: clone }),
+        RestoreVmRequest { vm: snapshot.vm.clone(), snapshot: snapshot.id.clone(), disks_only: chance(20), new_addresses: !clone.is_empty(), pool: sometimes(if clone.is_empty() { 0 } else { 20 }, pool_name()), copy_options: copy_options().filter(|_| !clone.is_empty()), clone: clone }),
     command!("CloneVm", 4, |of| CloneVmRequest { vm: of.vm_to_copy()?, clone: of.new_vm_name()?, waits_for_host: chance(30), pool: sometimes(20, pool_name()), copy_options: copy_options() }),
     // Volumes, networks and images.
     command!("CreateVolume", 2, |of| CreateVolumeRequest { volume: Some(of.new_volume()?) }),
@@ -184,6 +185,8 @@ pub const COMMANDS: &[Command] = &[
         MoveVolumeRequest { pool: pools::other_than(&volume.pool)?.to_owned(), name: volume.name }),
     command!("CancelVolumeMove", 1, |of| CancelVolumeMoveRequest { name: of.volume(|volume| volume.moving.is_some())?.name }),
     command!("RenameVolume", 2, |of| RenameVolumeRequest { name: of.idle_volume()?.name, new_name: of.new_volume_name()? }),
+    command!("SetVolumeProtection", 1, |of| let volume = of.volume(|volume| volume.protected).or_else(|| of.volume(|_| true))?;
+        SetVolumeProtectionRequest { protected: !volume.protected, name: volume.name }),
     command!("DeleteVolume", 1, |of| DeleteVolumeRequest { name: of.free_volume()?.name, remove_content: chance(70) }),
     // No simulated host reaches the Ceph of these pools, so they stay empty.
     command!("AddPool", 1, |_| AddPoolRequest { name: name("ceph", 2), conf: "/ceph.conf".to_owned(), rbd_pool: "vms".to_owned(), keyring: "/keyring".to_owned() }),

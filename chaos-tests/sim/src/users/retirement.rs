@@ -154,6 +154,29 @@ async fn unpin(host: &str) {
     }
 }
 
+async fn end_protections() {
+    for vm in vms(|_, spec| spec.protected) {
+        try_remedy("UpdateVm", |request_id| v1::UpdateVmRequest {
+            request_id,
+            vm,
+            protected: Some(false),
+            ..Default::default()
+        })
+        .await;
+    }
+    let volumes = cluster().look(|state| Some(state.volumes_with_users()));
+    for volume in volumes.into_iter().flatten().filter(|volume| volume.protected) {
+        try_remedy("SetVolumeProtection", |request_id| {
+            v1::SetVolumeProtectionRequest {
+                request_id,
+                name: volume.name,
+                protected: false,
+            }
+        })
+        .await;
+    }
+}
+
 /// Lifts the rules and limits that keep VMs on the host, and deletes the failed imports that `obstacle` names.
 async fn relax(host: &str, obstacle: &str) {
     let generous = v1::MigrationPolicy {
@@ -274,7 +297,9 @@ async fn remove(host: &str, is_dead: bool, retirement: &mut Retirement) {
         if kernel::now() >= end {
             violation(RETIREMENT, format!("{host} cannot be removed: {fault}"));
         }
-        if is_dead {
+        if fault.code == Code::Protected {
+            end_protections().await;
+        } else if is_dead {
             abandon_data |= fault.message.contains("--abandon-data");
             let name = host.to_owned();
             try_remedy("ConfirmHostOff", |request_id| v1::ConfirmHostOffRequest {

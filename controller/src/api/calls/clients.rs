@@ -211,8 +211,8 @@ handlers! {
     CreateSnapshot => change(|asked| Kind::CreateSnapshot(CreateSnapshot { vm: asked.vm, name: asked.name, disks_only: asked.disks_only, freeze: asked.freeze }));
     DeleteSnapshot => change(|asked| Kind::DeleteSnapshot(DeleteSnapshot { vm: asked.vm, name: asked.name }));
     RestoreVm => change_if(Some(admission::restore), |asked| {
-        let v1::RestoreVmRequest { request_id: _, vm, snapshot, clone, new_addresses, pool, copy_options } = asked;
-        Kind::RestoreVm(RestoreVm { vm, snapshot, clone, new_addresses, pool, copy_options })
+        let v1::RestoreVmRequest { request_id: _, vm, snapshot, clone, new_addresses, pool, copy_options, disks_only } = asked;
+        Kind::RestoreVm(RestoreVm { vm, snapshot, clone, new_addresses, pool, copy_options, disks_only })
     });
     DeleteNetwork => change(|asked| Kind::DeleteNetwork(DeleteNetwork { name: asked.name }));
     PostcopyMigration => change(|asked| Kind::RequestPostCopy(RequestPostCopy { id: asked.id }));

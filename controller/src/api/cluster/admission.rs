@@ -113,7 +113,7 @@ impl Demand {
                 let mut spec = state
                     .snapshot_of(&request.vm, &request.snapshot, "snapshot")
                     .ok()
-                    .filter(|snapshot| !snapshot.disks_only)?
+                    .filter(|snapshot| !snapshot.disks_only && !request.disks_only)?
                     .spec
                     .clone()?;
                 // The restored VM gets the original's current restart policy.

@@ -306,6 +306,15 @@ impl Scoped for rpc::RenameVolume {
     }
 }
 
+impl Scoped for rpc::SetVolumeProtection {
+    fn scope<'a>(request: &'a Self::Request, state: &'a State) -> Scope<'a> {
+        Scope::Vms(vec![
+            volume(state, "name", &request.name),
+            readers(state, "name", &request.name, "changing the protection of"),
+        ])
+    }
+}
+
 impl Scoped for rpc::ExportVolume {
     fn scope<'a>(request: &'a Self::Request, state: &'a State) -> Scope<'a> {
         if request.snapshot.is_empty() {

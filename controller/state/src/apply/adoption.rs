@@ -436,6 +436,7 @@ impl Tx<'_> {
             (known.restart, known.priority) = (spec.restart, spec.priority);
             // An older agent drops the field.
             known.autostart |= spec.autostart;
+            known.protected |= spec.protected;
             known.migration_policy = migration_policy;
             *known = with_limits_of(spec, std::mem::take(known));
         }
@@ -489,6 +490,7 @@ impl Tx<'_> {
                     // Older agents do not report the exclusion.
                     if known.uuid == volume.uuid {
                         adopted.backup_excluded = known.backup_excluded;
+                        adopted.protected |= known.protected;
                     }
                     // After the recovery, keep the record if another VM now uses the volume.
                     let is_taken = || {

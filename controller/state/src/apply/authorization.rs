@@ -111,6 +111,7 @@ fn check_role(
         }),
         Kind::ResizeVolume(of) => check!(ResizeVolume { name: of.name }),
         Kind::RenameVolume(request) => check!(RenameVolume, request),
+        Kind::SetVolumeProtection(request) => check!(SetVolumeProtection, request),
         Kind::RenameVm(request) => check!(RenameVm, request),
         Kind::CreateSnapshot(of) => check!(CreateSnapshot { vm: of.vm }),
         Kind::DeleteSnapshot(of) => check!(DeleteSnapshot {

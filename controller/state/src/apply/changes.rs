@@ -11,6 +11,7 @@ use super::availability::check_availability;
 use super::boot::{add_variables, check_cd_change, check_drive_slots, check_feasible};
 use super::devices::change_io_limits;
 use super::memory::{check_memory_target, stored_memory_target};
+use super::protection::check_can_protect;
 use super::{Applied, Tx};
 use crate::fields::{self, quoted};
 use crate::levels::{BOOT_CHOICES, HOST_DATA, LARGE_VMS};
@@ -44,6 +45,9 @@ impl Tx<'_> {
             [0, now.restart].contains(&asked.restart) && [0, now.priority].contains(&asked.priority);
         if spec != *now || target_mib.is_some() || !keeps_availability {
             check_free(Intent::Change, "vm", vm)?;
+        }
+        if spec.protected && !now.protected {
+            check_can_protect(self.state, "vm", vm)?;
         }
         self.check_changes_of_run(vm, &spec)?;
         vcpus::check_maximum("max_vcpus", &spec)?;
@@ -103,6 +107,7 @@ impl Tx<'_> {
         let mut spec = now.clone();
         spec.autostart = asked.autostart.unwrap_or(now.autostart);
         spec.guest_agent = asked.guest_agent.unwrap_or(now.guest_agent);
+        spec.protected = asked.protected.unwrap_or(now.protected);
         spec.migration_policy = changed_policy(now.migration_policy, asked.migration_policy)?;
         if let Some(new) = &asked.note {
             note::check("note", new)?;
@@ -238,8 +243,8 @@ impl Tx<'_> {
         self.vm_event("vm.changed", name, message);
     }
 
-    /// Whether any host could run the VM with `spec`. Labels, the note, autostart, the migration policy, I/O limits, the CD
-    /// and the boot order may change even if none could, except for adding network boot.
+    /// Whether any host could run the VM with `spec`. Labels, the note, protection, autostart, the migration policy, I/O
+    /// limits, the CD and the boot order may change even if none could, except for adding network boot.
     fn check_still_feasible(
         &self,
         vm: &Vm,
@@ -253,6 +258,7 @@ impl Tx<'_> {
             host: String::clone(if unpins { &now.host } else { &spec.host }),
             labels: now.labels.clone(),
             note: now.note.clone(),
+            protected: now.protected,
             autostart: now.autostart,
             migration_policy: now.migration_policy,
             boot_order: now.boot_order.clone(),
@@ -284,6 +290,7 @@ impl Tx<'_> {
             ("placement rules", now.rules != spec.rules),
             ("labels", now.labels != spec.labels),
             ("note", now.note != spec.note),
+            ("protection", now.protected != spec.protected),
             ("I/O limits", !now.io_limits().eq(spec.io_limits())),
             ("autostart", now.autostart != spec.autostart),
             ("migration policy", now.migration_policy != spec.migration_policy),

@@ -64,6 +64,7 @@ impl Tx<'_> {
             self.cluster_event("cluster.feature_level", message);
             self.assign_uuids();
             self.publish_images_in_use(former_level);
+            self.stop_failed_restores(former_level);
             self.compare_bmcs();
             self.state.inherit_witnesses(level);
         }

@@ -35,6 +35,7 @@ mod disk_snapshots;
 mod drain_data;
 mod drains;
 mod dropped_pools;
+mod failed_restores;
 mod failed_starts;
 mod failover_events;
 mod firewall;
@@ -67,6 +68,7 @@ mod policy;
 mod pool_reports;
 mod pool_space;
 mod pools;
+mod protection;
 mod publications;
 mod publications_in_use;
 mod quarantine;
@@ -370,6 +372,7 @@ impl Tx<'_> {
     fn kind(&mut self, kind: Option<&Kind>) -> Applied {
         self.refuse_in_recovery(kind)?;
         kind.map_or(Ok(()), |kind| check_command(self.state, kind))?;
+        kind.map_or(Ok(()), |kind| protection::check_unprotected(self.state, kind))?;
         // The entry comes from a newer version. All controllers of this version reject it in the same way.
         let unknown = || ApiError::new(Code::Internal, "the entry has no command that this version knows");
         // Each command is applied by the method that is named like its field in `Command`.

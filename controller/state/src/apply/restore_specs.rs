@@ -18,6 +18,7 @@ use crate::scheduling::purpose::Purpose;
 use crate::state::spec_of;
 use crate::storage::clone_names::volume_of_clone;
 use crate::storage::disk_snapshots::check_agent;
+use crate::storage::restore_advice::with_disks_only_advice;
 use crate::storage::snapshots::{self, is_unchanged, snapshot_spec};
 use crate::storage::volumes;
 use crate::vms::checks::wrong_vm_state;
@@ -261,6 +262,10 @@ impl Tx<'_> {
             }
             pools.iter().try_for_each(|pool| check_pool(host, pool))
         })
+        .map_err(|fault| match snapshot.disks_only {
+            true => fault,
+            false => ApiError::typed(fault.code, &with_disks_only_advice(self.state, fault.to_reason())),
+        })
         .map_err(field)
     }
 }
@@ -304,6 +309,7 @@ pub(super) fn forget_identity(spec: &mut VmSpec) {
         nic.macs.clear();
         nic.addresses.clear();
     }
+    spec.protected = false;
     spec.cloud_init_instance = 0;
     cloud::add_omitted_seed(spec);
     if let Some(cloud) = &mut spec.cloud_init {

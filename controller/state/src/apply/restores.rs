@@ -36,6 +36,7 @@ impl Tx<'_> {
             );
             return Err(ApiError::new(Code::SnapshotNotReady, message).field("snapshot"));
         }
+        snapshot.disks_only |= asked.disks_only;
         // A publication covers all disks of its VM.
         let mut notes = match snapshot.clone_team.is_empty() || asked.clone.is_empty() {
             true => self.keep_own_disks(&mut snapshot)?,

@@ -22,6 +22,7 @@ use drover_proto::{ApiError, Code, text};
 
 use super::availability::{is_disk_locked, waits_for_locks};
 use super::boot::{add_variables, asks_for_firmware, check_feasible};
+use super::failed_restores::check_no_cancelled_restore;
 use super::leases::{host_lost_message, is_left_alone};
 use super::lost_volumes::check_no_lost_volumes;
 use super::restarts::explain_restart;
@@ -131,6 +132,7 @@ impl Tx<'_> {
         check_free(Intent::Change, "name", vm)?;
         check_runs_nowhere_else("name", vm)?;
         check_not_being_restored(self.state, "name", vm)?;
+        check_no_cancelled_restore(self.state, vm)?;
         check_no_lost_volumes(vm)?;
         let (state, is_desired) = (vm.state(), vm.desired_running);
         self.replace_lost_variables(name)?;

@@ -12,7 +12,7 @@ use drover_proto::{ApiError, Code, text};
 use super::{Applied, Tx, applied, bounded, reason};
 use crate::fields::{invalid, quoted};
 use crate::hosts::has_pool;
-use crate::levels::{FOLLOWING_VOLUMES, LOCAL_POOLS, VOLUME_IDENTITIES};
+use crate::levels::{FINAL_FAILURES, FOLLOWING_VOLUMES, LOCAL_POOLS, VOLUME_IDENTITIES};
 use crate::limits::VOLUMES_MAX;
 use crate::operations::conflicts::{Intent, check_free};
 use crate::reasons::{stored, with_code};
@@ -41,6 +41,7 @@ impl Tx<'_> {
         let asked = create.volume.as_ref().map(|asked| asked.kept_for.as_slice());
         volume.kept_for = self.team_of_new_volume(asked.unwrap_or_default())?;
         volume.backup_excluded = create.volume.as_ref().is_some_and(|asked| asked.backup_excluded);
+        volume.protected = create.volume.as_ref().is_some_and(|asked| asked.protected);
         let name = volume.name.clone();
         if self.state.volumes.contains_key(&name) {
             let message = format!("volume {} already exists", quoted(&name));
@@ -227,6 +228,10 @@ impl Tx<'_> {
         };
         let image = volume.image.clone();
         let (kind, message) = match report.news() {
+            // A host that was responsible earlier may finish after the import was reported as failed.
+            VolumeUpdate::Filled if volume.reason.is_some() && level >= FINAL_FAILURES => {
+                return Ok(CommandResponse::default());
+            }
             VolumeUpdate::Filled => {
                 (volume.importing, volume.reason) = (false, None);
                 let message = format!("{} imported image {image} into {name}", report.host);

@@ -187,6 +187,7 @@ impl GrantScope {
             | Kind::DeleteNetwork(_)
             | Kind::ResizeVolume(_)
             | Kind::RenameVolume(_)
+            | Kind::SetVolumeProtection(_)
             | Kind::AdoptVolume(_)
             | Kind::MoveVolume(_)
             | Kind::CancelVolumeMove(_)

@@ -83,6 +83,7 @@ fn needs<'a>(state: &'a State, command: &'a K) -> Vec<Need<'a>> {
         K::ResizeVolume(of) => vec![Volume(&of.name), Resize(&of.name)],
         K::MoveVolume(of) => vec![Volume(&of.name)],
         K::RenameVolume(of) => vec![Volume(&of.name)],
+        K::SetVolumeProtection(of) => vec![Volume(&of.name)],
         K::DeleteVolume(of) => vec![Volume(&of.name)],
         K::AdoptVolume(of) => vec![Volume(&of.name)],
         K::DrainData(of) => Vec::from_iter(of.subject.strip_prefix("volume/").map(Volume)),

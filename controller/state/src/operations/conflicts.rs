@@ -77,6 +77,8 @@ pub(crate) enum Intent<'a> {
     UseVolume,
     /// Detaching or deleting a volume, or moving it as part of a migration.
     ReleaseVolume,
+    /// Protecting a VM, or a volume that it writes to.
+    Protect,
     /// Renaming a VM or a volume, or changing a volume's data. Also checked for each VM that uses the volume.
     Rename,
 }
@@ -87,6 +89,7 @@ impl Intent<'_> {
         use Activity::{Deletion, DeviceChange, Import, Migration, Move, Restore, Snapshot, UnknownRun};
         match self {
             Self::Change => &[Deletion],
+            Self::Protect => &[Deletion, Restore],
             Self::ChangeDevices => &[Deletion, Migration, Snapshot, Restore],
             Self::Restart | Self::MoveVm => &[Deletion, Restore, UnknownRun],
             Self::Migrate | Self::Snapshot => &[Migration, Snapshot, UnknownRun],

@@ -47,6 +47,7 @@ impl Revised for Volume {
             image: volume.image,
             export: volume.export,
             read_only: volume.read_only,
+            protected: volume.protected,
             backup_excluded: volume.backup_excluded,
             ..Self::default()
         }

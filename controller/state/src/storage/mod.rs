@@ -10,6 +10,7 @@ pub(crate) mod local_pools;
 pub(crate) mod pool_choice;
 pub(crate) mod pool_scan;
 pub(crate) mod pool_space;
+pub(crate) mod restore_advice;
 pub(crate) mod restore_agents;
 pub(crate) mod restore_pools;
 pub(crate) mod snapshot_moves;

@@ -101,6 +101,7 @@ table! { VmSpec:
     seed_only_if_new    Saved    Saved    Saved    Saved    Saved    Current;
     labels              Current  Current  Current  Derived  Derived  Saved    "labels";
     note                Current  Current  Current  Empty    Empty    Current;
+    protected           Current  Current  Current  Empty    Current  Current;
     host                Current  Current  Current  Empty    Derived  Saved    "pinned host";
     rules               Current  Current  Current  Derived  Since4   Saved    "placement rules";
     restart             Current  Current  Current  Since4   Since4   Saved    "restart policy";

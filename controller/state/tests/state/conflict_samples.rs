@@ -182,6 +182,7 @@ fn of_vm(vm: &'static str, source: &BackupSource) -> Vec<Sample> {
         (Kind::SendNmi(message!(SendNmiRequest, name: vm)), Signals),
         (Kind::RenameVm(message!(RenameVmRequest, name: vm, new_name: "renamed")), holds(|state| state.vm("renamed").is_some())),
         (update(vm, |asked| asked.vcpus = 2), has(|spec| spec.vcpus == 2)),
+        (update(vm, |asked| asked.protected = Some(true)), has(|spec| spec.protected)),
         (update(vm, |asked| asked.cmdline = Some("quiet".into())), has(|spec| spec.cmdline == "quiet")),
         (update(vm, |asked| (asked.set_labels, asked.autostart, asked.io_limits) = (vec!["a=b".into()], Some(true), vec![limits])),
             has(|spec| spec.labels == ["a=b"] && spec.autostart && spec.disk_limits.is_some())),
@@ -217,6 +218,7 @@ fn of_volume(name: &'static str) -> Vec<Sample> {
         (Kind::RenameVolume(message!(RenameVolumeRequest, name: name, new_name: "renamed")),
             holds(|state| state.volume("renamed").is_some())),
         (Kind::SetVolumeBackup(message!(SetVolumeBackupRequest, name: name, excluded: true)), has(|volume| volume.backup_excluded)),
+        (Kind::SetVolumeProtection(message!(SetVolumeProtectionRequest, name: name, protected: true)), has(|volume| volume.protected)),
         (delete_volume(name), holds(move |state| state.volume(name).is_none())),
     ]
 }

@@ -1,4 +1,4 @@
-//! Tests that every operation completes or rolls back fully, whichever step fails.
+//! Tests that every operation completes or rolls back fully, whichever step fails, and does not continue afterwards.
 
 use drover_proto::v1::command::Kind;
 use drover_proto::v1::note_action::Action;
@@ -8,9 +8,9 @@ use drover_proto::v1::{
     DeleteVmBackup, DeleteVmBackupRequest, DrainHostRequest, EndOperationRequest, ExpireOperation, Image,
     ImageOnHost, MoveVolumeRequest, NoteAction, OperationRecord, OperationState, PlacementRule,
     PlacementRuleKind, RecordImage, RemoveHostRequest, ReportImageRemoval, ReportSnapshotRequest,
-    ReportVmRequest, RevokeTokenRequest, Role, RoleBinding, ScheduleBackup, Snapshot, SnapshotPhase,
-    SnapshotUpdate, StepState, Token, User, VerifyVmBackups, VerifyVmBackupsRequest, VmState, Volume,
-    VolumeUpdate,
+    ReportVmRequest, RestartPolicy, RevokeTokenRequest, Role, RoleBinding, ScheduleBackup, Snapshot,
+    SnapshotPhase, SnapshotUpdate, StepState, Token, User, VerifyVmBackups, VerifyVmBackupsRequest, VmState,
+    Volume, VolumeUpdate,
 };
 use drover_proto::{ApiError, Code};
 use drover_state::access::hash_secret;
@@ -19,7 +19,8 @@ use drover_state::limits::{
     OPERATIONS_OF_TEAM_USER_MAX,
 };
 use drover_state::{
-    State, apply, broken_references, content_to_fill, desired, epoch_of, host_of, into_result, rows_visited,
+    State, apply, broken_references, content_to_fill, desired, epoch_of, host_of, into_result, may_restart,
+    rows_visited,
 };
 
 use crate::backup_support::{
@@ -41,7 +42,11 @@ const HOSTS: [&str; 3] = ["host1", "host2", "host3"];
 
 /// A cluster in which vm1 runs on host1 with the volume `data`. No VM has the volume `spare`. Only host1 has the image `debian`.
 pub fn cluster() -> Cluster {
-    let mut c = formed("prod", 1_000);
+    with_objects(formed("prod", 1_000))
+}
+
+/// Adds the objects of [`cluster`] to a new cluster.
+pub fn with_objects(mut c: Cluster) -> Cluster {
     for host in HOSTS {
         let mut spec = backup_host(host);
         spec.supports_transfers = true;
@@ -183,7 +188,10 @@ pub fn next_report(state: &State) -> Option<(Kind, Option<Kind>)> {
     }
     let mut active = state.operations(true).into_iter();
     if active.any(|found| found.record(state, &|_| None).kind == "backup-attachment") {
-        return Some((plugged(state, None), None));
+        return Some((
+            plugged(state, None),
+            Some(plugged(state, Some(Code::DiskUnusable))),
+        ));
     }
     let (operation, name) = state.images_to_remove().into_iter().next()?;
     let say = |failure: Option<ApiError>| {
@@ -340,6 +348,18 @@ pub fn cases(cluster: fn() -> Cluster) -> Vec<Case> {
             0,
         ),
         case(
+            "restore",
+            vec![take("vm1", "a")],
+            clone_anew("vm1", "a", "vm2"),
+            2,
+        ),
+        case(
+            "restore",
+            vec![take("vm1", "a"), stop("vm1")],
+            restore_disks("vm1", "a", ""),
+            0,
+        ),
+        case(
             "snapshot-move",
             vec![take("vm1", "a")],
             move_snapshot("a", "fast"),
@@ -402,11 +422,25 @@ enum Mishap {
     Fail,
     Repeat,
     Cancel,
+    /// A cancellation, and a start of vm1 before any host has reacted.
+    CancelAndStart,
     Abandon,
 }
 
-/// Runs all work to completion, with a fault injected at one step. Returns the operation's ID and the step count.
-fn run(c: &mut Cluster, case: &Case, mishap: Option<(usize, Mishap)>) -> (String, usize) {
+impl Mishap {
+    const ALL: [Self; 5] = [
+        Self::Fail,
+        Self::Repeat,
+        Self::Cancel,
+        Self::CancelAndStart,
+        Self::Abandon,
+    ];
+}
+
+/// Runs all work to completion, with a fault injected at one step. Returns the operation's ID, the step count, and the
+/// report of success that a failure has replaced.
+fn run(c: &mut Cluster, case: &Case, mishap: Option<(usize, Mishap)>) -> (String, usize, Option<Kind>) {
+    let mut withheld = None;
     let id = part(c, "", "start", case.start.clone()).unwrap().operation;
     let mut calls = case.calls.iter();
     for at in 0..100 {
@@ -417,14 +451,20 @@ fn run(c: &mut Cluster, case: &Case, mishap: Option<(usize, Mishap)>) -> (String
                     let failure = end_operation(&id, Some(Code::ImageInvalid));
                     (id.as_str(), format!("r{at}"), (call.clone(), Some(failure)))
                 }
-                None => return (id.clone(), at),
+                None => return (id.clone(), at, withheld),
             },
         };
         // Each of these commands may come too late, and is refused then.
         match mishap.filter(|(step, _)| *step == at).map(|(_, mishap)| mishap) {
-            Some(Mishap::Fail) => kind = failure.unwrap_or(kind),
+            Some(Mishap::Fail) => {
+                let success = failure.map(|failure| std::mem::replace(&mut kind, failure));
+                withheld = success.filter(|_| operation.is_empty());
+            }
             Some(Mishap::Repeat) => drop(part(c, operation, &request_id, kind.clone())),
             Some(Mishap::Cancel) => drop(part(c, "", "", cancel(&id))),
+            Some(Mishap::CancelAndStart) => {
+                drop(part(c, "", "", cancel(&id)).and_then(|_| part(c, "", "", start("vm1"))));
+            }
             Some(Mishap::Abandon) => {
                 let expire = ExpireOperation {
                     id: id.clone(),
@@ -442,17 +482,75 @@ fn run(c: &mut Cluster, case: &Case, mishap: Option<(usize, Mishap)>) -> (String
     panic!("{} does not end after {mishap:?}", case.kind)
 }
 
+/// The names of the VMs that are to run.
+fn wanted_vms(c: &Cluster) -> Vec<String> {
+    let wanted = c.state.vms().filter(|vm| vm.desired_running);
+    wanted.map(|vm| vm.spec.as_ref().unwrap().name.clone()).collect()
+}
+
+/// The volumes that vm1 gets at its next start.
+fn next_disks(c: &Cluster) -> Vec<String> {
+    let disks = c.vm("vm1").spec.as_ref().unwrap().disks.iter();
+    let kept = disks.filter(|disk| disk.detach_revision == 0);
+    kept.map(|disk| disk.volume.clone()).collect()
+}
+
+/// Lets a day pass, in which the restart policies act and the hosts finish all work.
+fn let_time_pass(c: &mut Cluster) {
+    c.now_ms += 24 * 3_600_000;
+    let failed = c.state.vms().filter(|vm| vm.state() == VmState::Failed);
+    let due = failed.filter(|vm| may_restart(&c.state, vm));
+    let restarts: Vec<Kind> = due
+        .map(|vm| pending(&vm.spec.as_ref().unwrap().name, "restarts"))
+        .collect();
+    for restart in restarts {
+        c.ok(restart);
+    }
+    settle(c);
+}
+
+/// Asserts that nothing of an unsuccessful operation happens when its obstacle is gone, by itself or at the next start.
+fn assert_nothing_follows(c: &mut Cluster, late_success: Option<Kind>, may_run: &[String], context: &str) {
+    let data = |c: &Cluster| (objects(c, true), next_disks(c));
+    let at_the_end = data(c);
+    assert!(c.state.vms().all(|vm| vm.restore.is_none()), "{context}");
+    drop(late_success.map(|report| part(c, "", "", report)));
+    let_time_pass(c);
+    assert!(wanted_vms(c).iter().all(|vm| may_run.contains(vm)), "{context}");
+    assert_eq!(data(c), at_the_end, "{context}");
+    for command in [stop("vm1"), start("vm1")] {
+        c.ok(command);
+        let_time_pass(c);
+    }
+    assert_eq!(
+        (c.vm("vm1").state(), c.vm("vm1").restored),
+        (VmState::Running, 0),
+        "{context}"
+    );
+    assert_eq!(data(c), at_the_end, "{context}");
+}
+
 #[test]
 fn every_operation_completes_or_rolls_back_after_a_fault_at_any_step() {
+    inject_faults(RestartPolicy::Never);
+}
+
+#[test]
+fn no_restart_policy_continues_an_operation_after_a_fault_at_any_step() {
+    inject_faults(RestartPolicy::OnFailure);
+}
+
+fn inject_faults(restart: RestartPolicy) {
     for case in cases(cluster) {
         let mut prepared = cluster();
+        prepared.ok(update("vm1", |vm| vm.set_restart(restart)));
         for kind in &case.prepare {
             prepared.ok(kind.clone());
             settle(&mut prepared);
         }
         let with_failed = !matches!(case.kind, "snapshot" | "volume-creation");
         let (before, mut c) = (objects(&prepared, with_failed), prepared.clone());
-        let (id, steps) = run(&mut c, &case, None);
+        let (id, steps, _) = run(&mut c, &case, None);
         let (complete, ended) = (objects(&c, with_failed), record(&c, &id));
         assert_eq!(
             (ended.kind.as_str(), ended.state()),
@@ -466,28 +564,39 @@ fn every_operation_completes_or_rolls_back_after_a_fault_at_any_step() {
 
         let mut is_undone_once = false;
         for step in 0..steps {
-            for mishap in [Mishap::Fail, Mishap::Repeat, Mishap::Cancel, Mishap::Abandon] {
+            for mishap in Mishap::ALL {
                 let mut c = prepared.clone();
-                run(&mut c, &case, Some((step, mishap)));
+                let (_, _, late_success) = run(&mut c, &case, Some((step, mishap)));
                 let ended = record(&c, &id);
                 let context = format!("{mishap:?} at step {step}: {ended:#?}");
                 assert!(c.state.operations(true).is_empty(), "{context}");
                 let has_succeeded = ended.state() == OperationState::Succeeded;
                 assert_eq!(ended.reason.is_none(), has_succeeded, "{context}");
                 assert!(has_succeeded || mishap != Mishap::Repeat, "{context}");
+                let cancels = matches!(mishap, Mishap::Cancel | Mishap::CancelAndStart);
                 assert!(
-                    has_succeeded
-                        || (mishap == Mishap::Cancel) == (ended.state() == OperationState::Cancelled)
+                    has_succeeded || cancels == (ended.state() == OperationState::Cancelled),
+                    "{context}"
                 );
                 // A guest that may have run keeps its volumes.
                 let has_run = c.state.vms().any(|vm| vm.restored != 0);
-                let expected = if has_succeeded || has_run {
+                // The copies of a backup stay as volumes if only their hot-plug fails.
+                let has_copies =
+                    case.kind == "backup-attachment" && ended.steps[0].state() == StepState::Done;
+                let expected = if has_succeeded || has_run || has_copies {
                     &complete
                 } else {
                     &before
                 };
                 assert_eq!(&objects(&c, with_failed), expected, "{context}");
-                is_undone_once |= !has_succeeded;
+                if has_succeeded {
+                    continue;
+                }
+                is_undone_once = true;
+                assert_eq!(next_disks(&c), next_disks(&prepared), "{context}");
+                let mut may_run = wanted_vms(&prepared);
+                may_run.extend((mishap == Mishap::CancelAndStart).then(|| "vm1".to_owned()));
+                assert_nothing_follows(&mut c, late_success, &may_run, &context);
             }
         }
         assert_eq!(is_undone_once, case.kind != "snapshot-deletion", "{}", case.kind);

@@ -272,6 +272,13 @@ async fn storage_and_networks(program: &mut Program) {
         .done("POST /volumes/{volume}/rename", &["legacy"], name)
         .await;
     assert_eq!(renamed["stored_name"], "legacy");
+    for protected in [true, false] {
+        let protection = json!({"protected": protected});
+        let volume = program
+            .done("POST /volumes/{volume}/protection", &["taken"], protection)
+            .await;
+        assert_eq!(volume["protected"], protected);
+    }
     program
         .read("DELETE /volumes/{volume}?keep_data=true", &["taken"])
         .await;

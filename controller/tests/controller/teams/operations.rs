@@ -174,6 +174,7 @@ impl Tour {
         both_teams! { self, team:
             ResizeVolume ResizeVolumeRequest { name: data(team), size_bytes: 2 * MIB };
             RenameVolume RenameVolumeRequest { name: data(team), new_name: "web-data" } => VolumeExists;
+            SetVolumeProtection SetVolumeProtectionRequest { name: data(team) };
             MoveVolume MoveVolumeRequest { name: data(team), pool: "far" } => Denied;
             CancelVolumeMove CancelVolumeMoveRequest { name: data(team) } => Denied;
             DeleteVolume DeleteVolumeRequest { name: data(team) } => Denied;

@@ -19,6 +19,7 @@ use drover_views::{FreezePolicy, VmBackupView, VolumeView};
 
 use self::work::{BackupName, Work, WorkArgs, parse_backup_name};
 use crate::commands::Session;
+use crate::confirm::Consent;
 use crate::failure::Result;
 use crate::output::Output;
 
@@ -69,7 +70,12 @@ enum BackupCommand {
     Attach(restore::AttachArgs),
     /// Delete a backup and free its space
     #[command(alias = "rm")]
-    Delete(OneBackupArgs),
+    Delete {
+        #[command(flatten)]
+        args: OneBackupArgs,
+        #[command(flatten)]
+        consent: Consent,
+    },
     /// Delete the backups that the policies no longer keep, and free unused space
     Prune(prune::PruneArgs),
     /// Protect a backup from retention, expiry and deletion
@@ -138,7 +144,9 @@ pub async fn run(session: &Session, args: BackupArgs) -> Result<()> {
         BackupCommand::Unprotect(args) => set_protected(session, args, false).await,
         BackupCommand::Exclude { volume } => set_excluded(session, volume, true).await,
         BackupCommand::Include { volume } => set_excluded(session, volume, false).await,
-        BackupCommand::Delete(OneBackupArgs { backup, work }) => {
+        BackupCommand::Delete { args, consent } => {
+            let OneBackupArgs { backup, work } = args;
+            consent.ask_final(&format!("Delete backup {backup}"))?;
             let done = format!("backup {backup} deleted");
             let request = v1::DeleteVmBackupRequest {
                 request_id: String::new(),

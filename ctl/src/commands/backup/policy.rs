@@ -7,6 +7,7 @@ use drover_views::{BackupPolicyView, FreezePolicy};
 
 use super::status;
 use crate::commands::{Session, parse_name};
+use crate::confirm::Consent;
 use crate::failure::Result;
 use crate::output::Output;
 use crate::units::{instant, parse_bandwidth_limit};
@@ -61,6 +62,9 @@ pub enum PolicyCommand {
     Delete {
         /// Name of the policy
         name: String,
+        /// Whether to prompt
+        #[command(flatten)]
+        consent: Consent,
     },
 }
 
@@ -205,7 +209,8 @@ pub async fn run(session: &Session, command: PolicyCommand) -> Result<()> {
             let views: Vec<BackupPolicyView> = policies(session).await?.into_iter().map(Into::into).collect();
             session.out.list(&views)
         }
-        PolicyCommand::Delete { name } => {
+        PolicyCommand::Delete { name, consent } => {
+            consent.ask_final(&format!("Delete backup policy {name}"))?;
             let request_id = String::new();
             let request = v1::DeleteBackupPolicyRequest { request_id, name };
             let view = BackupPolicyView::from(session.client.ask::<rpc::DeleteBackupPolicy>(request).await?);

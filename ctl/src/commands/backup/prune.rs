@@ -8,7 +8,7 @@ use drover_views::BackupStatusView;
 use super::work::{Work, WorkArgs};
 use super::{status, store};
 use crate::commands::Session;
-use crate::confirm::confirm;
+use crate::confirm::{Consent, confirm};
 use crate::failure::{Exit, Result};
 use crate::output::Output;
 
@@ -20,9 +20,8 @@ pub struct PruneArgs {
     /// Also delete damaged backups that are not protected, and forget missing ones
     #[arg(long)]
     damaged: bool,
-    /// Delete damaged backups without a prompt
-    #[arg(long)]
-    yes: bool,
+    #[command(flatten)]
+    consent: Consent,
     #[command(flatten)]
     work: WorkArgs,
 }
@@ -41,11 +40,13 @@ impl PruneArgs {
 
 /// `ctl backup prune`
 pub async fn run(session: &Session, args: &PruneArgs) -> Result<()> {
-    if args.damaged && !args.yes {
-        let loss = format!(
-            "the damaged backups of {}, which --allow-damage may still restore in part",
-            args.vm.as_deref().unwrap_or("all VMs")
-        );
+    let vms = args.vm.as_deref().unwrap_or("all VMs");
+    if !args.damaged {
+        (args.consent).ask_final(&format!(
+            "Delete the backups of {vms} that the policies no longer keep"
+        ))?;
+    } else if !args.consent.yes {
+        let loss = format!("the damaged backups of {vms}, which --allow-damage may still restore in part");
         confirm(
             &format!("This deletes {loss}.\nType \"delete\" to continue: "),
             "delete",

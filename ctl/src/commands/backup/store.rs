@@ -12,6 +12,7 @@ use super::work::ask;
 use super::{ca_file, credentials, recovery_key};
 use crate::commands::host::check as host_check;
 use crate::commands::{Session, parse_name};
+use crate::confirm::Consent;
 use crate::failure::{CliError, Exit, Result};
 use crate::output::Output;
 use crate::units::{parse_bandwidth_limit, parse_bandwidth_limit_kib};
@@ -49,6 +50,9 @@ pub enum StoreCommand {
     Remove {
         /// Name of the store
         name: String,
+        /// Whether to prompt
+        #[command(flatten)]
+        consent: Consent,
     },
     /// Recover the deleted files of a store with S3 Object Lock
     Undelete {
@@ -198,7 +202,10 @@ pub async fn run(session: &Session, command: StoreCommand) -> Result<()> {
         }
         StoreCommand::Check { name, host } => check(session, &name, host).await,
         StoreCommand::ExportKey { name, file } => export_key(session, name, &file).await,
-        StoreCommand::Remove { name } => {
+        StoreCommand::Remove { name, consent } => {
+            consent.ask_final(&format!(
+                "Remove store {name} and its credentials from the cluster"
+            ))?;
             let request_id = String::new();
             let request = v1::RemoveBackupStoreRequest { request_id, name };
             let view = BackupStoreView::from(session.client.ask::<rpc::RemoveBackupStore>(request).await?);

@@ -13,6 +13,7 @@ use drover_views::{FirewallExplanationView, FirewallPolicyView, FirewallStatusVi
 use self::lists::{Services, parse_services};
 use self::rules::RuleArgs;
 use super::Session;
+use crate::confirm::Consent;
 use crate::failure::{CliError, Result};
 use crate::view::firewall::{PolicyWithStatus, explanation, summary};
 
@@ -44,6 +45,9 @@ pub enum FirewallCommand {
     Delete {
         /// Name of the policy
         policy: String,
+        /// Whether to prompt
+        #[command(flatten)]
+        consent: Consent,
     },
     /// Show whether the policies allow a connection, and by which rules
     Explain {
@@ -133,7 +137,11 @@ pub async fn run(session: &Session, command: FirewallCommand) -> Result<()> {
             let status = vms.into_iter().map(FirewallStatusView::from).collect();
             session.out.show(&PolicyWithStatus { policy, status })
         }
-        FirewallCommand::Delete { policy: name } => {
+        FirewallCommand::Delete {
+            policy: name,
+            consent,
+        } => {
+            consent.ask_final(&format!("Delete firewall policy {name}"))?;
             let request = v1::DeleteFirewallPolicyRequest { request_id, name };
             let view = FirewallPolicyView::from(client.ask::<rpc::DeleteFirewallPolicy>(request).await?);
             session.out.done(&view, &format!("{} deleted", view.name))

@@ -22,6 +22,7 @@ use self::unused_data::UnusedData;
 use super::local::keep_running::{self, KeepRunningArgs};
 use super::{Global, Session};
 use crate::client::{Client, RetryPolicy};
+use crate::confirm::Consent;
 use crate::failure::{CliError, Result};
 use crate::setup;
 use crate::units::{parse_bandwidth_limit, parse_duration};
@@ -106,6 +107,9 @@ pub struct RemoveHostArgs {
     /// Remove the host even if Ceph needs its daemons or does not answer
     #[arg(long, conflicts_with = "keep_record")]
     pub ignore_ceph: bool,
+    /// Whether to prompt
+    #[command(flatten)]
+    pub consent: Consent,
 }
 
 /// `ctl host set`
@@ -229,6 +233,12 @@ async fn remove(session: &Session, args: RemoveHostArgs) -> Result<()> {
     };
     unused.warn(!args.abandon_data);
     failover_risk::warn_before_removal(session, name).await;
+    args.consent
+        .ask_final(&match (args.abandon_data, args.keep_record) {
+            (true, _) => format!("Remove {name} and abandon the volumes and snapshots in its local pools"),
+            (_, true) => format!("Revoke the certificate of {name}"),
+            _ => format!("Remove {name} and revoke its certificate"),
+        })?;
     let host = session.client.ask::<rpc::RemoveHost>(request).await?;
     if host.ceph.is_some() && !args.keep_record {
         ceph_daemons::report_removal(session, name).await;

@@ -179,6 +179,7 @@ pub async fn clone(session: &Session, vm: &str, name: &str, timeout: Option<Dura
             new_addresses: true,
             pool: String::new(),
             copy_options: None,
+            disks_only: false,
         };
         client.ask::<rpc::RestoreVm>(request).await?;
         let restore = Job::Restore {

@@ -26,8 +26,9 @@ use drover_views::requests::{NewDisk, NewNic};
 use drover_views::{GUEST_REPORT_TIMEOUT, GuestView, LeftBehindView, VmState, VmView, prefixed};
 
 use self::devices::{parse_disk, parse_nic};
-use super::{Session, backup, migrate};
+use super::{Session, backup, deletion, migrate};
 use crate::client::RetryPolicy;
+use crate::confirm::Consent;
 use crate::failure::{CliError, Exit, Result};
 use crate::help::Group;
 use crate::units::{parse_duration, to_ms};
@@ -126,7 +127,7 @@ pub enum VmCommand {
         #[command(flatten)]
         wait: WaitArgs,
     },
-    /// Change size, boot options, cloud-init, restart policy, placement or labels of a VM
+    /// Change size, boot options, cloud-init, restart policy, placement, labels or protection of a VM
     Set(spec::SetArgs),
     /// Attach a NIC and wait until the VM has it
     AttachNic {
@@ -191,7 +192,14 @@ pub enum VmCommand {
     },
     /// Stop and delete a VM; its volumes and snapshots remain
     #[command(alias = "rm")]
-    Delete(VmActionArgs),
+    Delete {
+        /// The VM, and how to wait
+        #[command(flatten)]
+        args: VmActionArgs,
+        /// Whether to prompt
+        #[command(flatten)]
+        consent: Consent,
+    },
     /// Open the serial console of a VM; Ctrl-] closes it
     Console {
         /// The VM, and what to read
@@ -304,7 +312,8 @@ pub async fn run(session: &Session, command: VmCommand) -> Result<()> {
             let view = VmView::from(client.ask::<rpc::RenameVm>(request).await?);
             session.out.done(&view, &sentence)
         }
-        VmCommand::Delete(args) => {
+        VmCommand::Delete { args, consent } => {
+            deletion::confirm_vm(session, consent, &args.vm).await?;
             let name = args.vm.clone();
             let request = v1::DeleteVmRequest { request_id, name };
             let vm = client.ask::<rpc::DeleteVm>(request).await?;

@@ -10,7 +10,8 @@ use drover_views::{FreezePolicy, OperationView, SnapshotView, VmView};
 use super::copy_options::CopyArgs;
 use crate::commands::operation::follow::{self, Started, with_wait_hint};
 use crate::commands::operation::legacy::Job;
-use crate::commands::{Session, parse_name};
+use crate::commands::{Session, deletion, parse_name};
+use crate::confirm::Consent;
 use crate::failure::{CliError, Exit, Result};
 use crate::wait::{Deadline, TimeoutArg, Wait, WaitArgs};
 
@@ -58,7 +59,7 @@ pub enum SnapshotCommand {
         /// Name or ID of the snapshot
         snapshot: String,
     },
-    /// Restore a snapshot in place or as a new VM (--as); the VM starts unless the snapshot has only disks
+    /// Restore a snapshot in place or as a new VM (--as); the VM starts if its memory is restored
     Restore {
         /// Name of the VM; it must be stopped unless --as is given
         vm: String,
@@ -67,6 +68,9 @@ pub enum SnapshotCommand {
         /// Create a new VM with this name and its own volumes
         #[arg(long = "as", value_name = "NAME")]
         clone: Option<String>,
+        /// Leave out the memory, e.g. if no host has a CPU that suits it; the VM stays stopped
+        #[arg(long)]
+        disks_only: bool,
         /// Give the new VM its own NICs and addresses; its guest is asked to release the old NICs
         #[arg(long, requires = "clone")]
         new_addresses: bool,
@@ -82,6 +86,9 @@ pub enum SnapshotCommand {
         /// How long to wait
         #[command(flatten)]
         timeout: TimeoutArg,
+        /// Whether to prompt
+        #[command(flatten)]
+        consent: Consent,
     },
     /// Move a snapshot to another pool, also on another host
     Move {
@@ -109,6 +116,9 @@ pub enum SnapshotCommand {
         /// How to wait
         #[command(flatten)]
         wait: WaitArgs,
+        /// Whether to prompt
+        #[command(flatten)]
+        consent: Consent,
     },
 }
 
@@ -145,24 +155,29 @@ pub async fn run(session: &Session, command: SnapshotCommand) -> Result<()> {
             vm,
             snapshot,
             clone,
+            disks_only,
             new_addresses,
             pool,
             copy,
             no_wait,
             timeout,
+            consent,
         } => {
             copy.check_name(clone.as_deref())?;
-            let clone = clone.unwrap_or_default();
-            let accepted = restore(
-                session,
-                &vm,
-                &snapshot,
-                &clone,
+            if clone.is_none() {
+                deletion::confirm_restore(session, consent, &vm, &snapshot).await?;
+            }
+            let request = v1::RestoreVmRequest {
+                request_id: String::new(),
+                vm: vm.clone(),
+                snapshot: snapshot.clone(),
+                clone: clone.unwrap_or_default(),
                 new_addresses,
-                pool,
-                copy.options(),
-            )
-            .await?;
+                pool: pool.unwrap_or_default(),
+                copy_options: copy.options(),
+                disks_only,
+            };
+            let accepted = restore(session, request).await?;
             if no_wait {
                 let verb = if accepted.wanted_running {
                     "starting"
@@ -192,7 +207,13 @@ pub async fn run(session: &Session, command: SnapshotCommand) -> Result<()> {
             };
             move_to_pool(session, request, (!no_wait).then(|| timeout.deadline())).await
         }
-        SnapshotCommand::Delete { vm, snapshot, wait } => {
+        SnapshotCommand::Delete {
+            vm,
+            snapshot,
+            wait,
+            consent,
+        } => {
+            consent.ask_final(&format!("Delete snapshot {snapshot} of {vm}"))?;
             let deleted = delete(session, &vm, &snapshot).await?;
             if wait.no_wait {
                 let sentence = with_wait_hint(&deleted.sentence(), deleted.operation.as_deref());
@@ -262,25 +283,8 @@ pub async fn delete(session: &Session, vm: &str, name: &str) -> Result<SnapshotV
     Ok(session.client.ask::<rpc::DeleteSnapshot>(request).await?.into())
 }
 
-/// Starts a VM from a snapshot: a new VM named `clone`, or `vm` itself if that is empty.
-pub async fn restore(
-    session: &Session,
-    vm: &str,
-    snapshot: &str,
-    clone: &str,
-    new_addresses: bool,
-    pool: Option<String>,
-    copy_options: Option<v1::CopyOptions>,
-) -> Result<VmView> {
-    let request = v1::RestoreVmRequest {
-        request_id: String::new(),
-        vm: vm.to_owned(),
-        snapshot: snapshot.to_owned(),
-        clone: clone.to_owned(),
-        new_addresses,
-        pool: pool.unwrap_or_default(),
-        copy_options,
-    };
+/// Begins the restore of a snapshot.
+pub async fn restore(session: &Session, request: v1::RestoreVmRequest) -> Result<VmView> {
     Ok(session.client.ask::<rpc::RestoreVm>(request).await?.into())
 }
 

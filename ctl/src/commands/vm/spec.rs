@@ -137,13 +137,13 @@ options for kernel and cloud-init require a stopped VM.";
 
 /// The options of `ctl vm set`. At least one of these or of [`POLICY_OPTIONS`] is required.
 #[rustfmt::skip]
-const SETTINGS: [&str; 40] = [
+const SETTINGS: [&str; 42] = [
     "memory", "memory_size", "vcpus", "cpu_profile", "image", "no_image", "initrd", "no_initrd", "cmdline",
     "boot", "cdrom", "boot_order", "boot_once", "no_boot_once", "boot_disk", "autostart", "no_autostart",
     "restart", "priority", "host", "any_host", "together", "apart", "on", "no_rules", "labels", "remove_labels",
     "user_data", "hostname", "ssh_keys", "network_config", "no_cloud_init",
     "no_user_data", "no_hostname", "no_ssh_keys", "no_network_config", "max_vcpus", "no_max_vcpus",
-    "guest_agent", "note",
+    "guest_agent", "note", "protect", "no_protect",
 ];
 
 /// `ctl vm set …`
@@ -178,6 +178,12 @@ pub struct SetArgs {
     /// Free text that `ctl vm show` and the web console show, at most 2048 bytes; "" removes it
     #[arg(long, value_name = "TEXT", allow_hyphen_values = true)]
     pub note: Option<String>,
+    /// Refuse to delete the VM, to restore it in place, and to replace or abandon the data of its disks
+    #[arg(long)]
+    pub protect: bool,
+    /// Turn --protect off
+    #[arg(long, conflicts_with = "protect")]
+    pub no_protect: bool,
     /// How to wait
     #[command(flatten)]
     pub wait: WaitArgs,
@@ -381,6 +387,8 @@ pub async fn set(session: &Session, args: SetArgs) -> Result<()> {
         cpu_profile,
         guest_agent,
         note,
+        protect,
+        no_protect,
         wait,
         booting,
         no_boot_once,
@@ -434,6 +442,7 @@ pub async fn set(session: &Session, args: SetArgs) -> Result<()> {
         keep_rules: !no_rules,
         labels: LabelChange::new(&labels, remove_labels)?,
         note,
+        protected: (protect || no_protect).then_some(protect),
     };
     let changes_cd = change.cdrom.is_some();
     // The rows of `ctl vm show` that the answer repeats.

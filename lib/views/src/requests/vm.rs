@@ -183,6 +183,7 @@ impl TryFrom<NewVm> for v1::CreateVmRequest {
             rules: placement_rules(rules, rule_objects)?.unwrap_or_default(),
             labels,
             note: note.unwrap_or_default(),
+            protected: false,
             disks: disks.into_iter().map(v1::VmDisk::from).collect(),
             nics: nics.into_iter().map(v1::VmNic::from).collect(),
             disk_limits: None,

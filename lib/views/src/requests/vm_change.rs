@@ -91,6 +91,8 @@ pub struct VmChange {
     /// Free text for people, at most 2048 bytes, that replaces the current note; null removes it.
     #[serde(default, deserialize_with = "null_as_empty")]
     pub note: Option<String>,
+    /// Whether the cluster refuses to delete the VM, and to replace or abandon the data of its writable disks.
+    pub protected: Option<bool>,
 }
 
 impl VmChange {
@@ -123,6 +125,7 @@ impl VmChange {
             keep_rules,
             labels,
             note,
+            protected,
         } = self;
         // To the cluster, 0 means "unchanged" or "all of the memory".
         for (field, value) in [
@@ -181,6 +184,7 @@ impl VmChange {
             set_labels,
             remove_labels,
             note,
+            protected,
         })
     }
 }
@@ -274,6 +278,7 @@ pub fn fallback_steps(update: v1::UpdateVmRequest) -> Vec<FallbackStep> {
         cdrom_url: _,
         autostart: None,
         note: None,
+        protected: None,
         guest_agent: None,
         migration_policy: None,
         io_limits,

@@ -46,6 +46,7 @@ impl From<NewVolume> for v1::CreateVolumeRequest {
             image: image.unwrap_or_default(),
             export: export.unwrap_or_default(),
             kept_for: Vec::from_iter(team),
+            protected: false,
             backup_excluded: false,
             // Set by the cluster.
             created_ms: 0,

@@ -218,6 +218,7 @@ fn random_command(dice: &mut Dice, state: &State, team: &str) -> Kind {
             new_addresses: false,
             pool: String::new(),
             copy_options: None,
+            disks_only: false,
         }),
         13 => Kind::MoveVolume(v1::MoveVolumeRequest {
             name: volume.into(),

@@ -20,6 +20,7 @@ use crate::access::{SavedDisks, mapped, saved_cd_scope};
 use crate::apply::boot::new_variables_name;
 use crate::apply::kept_data::volumes_out_of_reach;
 use crate::apply::leases::check_run_not_lost;
+use crate::apply::protection::check_restore_in_place;
 use crate::apply::restore_specs::forget_identity;
 use crate::apply::{Applied, Tx, applied, copy_options};
 use crate::backups::health::is_lost;
@@ -359,6 +360,9 @@ impl Tx<'_> {
             };
             slots.push(disk.slot);
             volumes.push(volume);
+        }
+        if let Some(vm) = now {
+            check_restore_in_place(state, vm, &replaced, !is_partial)?;
         }
         let avoids_cordons = now.is_none() && state.feature_level >= COPY_RULES;
         choose_pools(state, &asked.pool, None, avoids_cordons, &mut volumes)?;

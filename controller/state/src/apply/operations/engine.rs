@@ -49,6 +49,7 @@ impl Tx<'_> {
             self.advance_touched();
             // Operation steps may have started or ended disk jobs, backup tasks or removals.
             while self.withdraw_failed_restores()
+                || self.give_up_failed_runs_of_restores()
                 || self.update_disk_jobs()
                 || self.update_backup_tasks()
                 || self.skip_dropped_removals()
@@ -204,7 +205,7 @@ impl Tx<'_> {
                     continue;
                 }
                 Status::Failed(why) => {
-                    (step.kept, *expired) = (keeps_failed && !action.is_stranded(self.state, step), false);
+                    (step.kept, *expired) = (keeps_failed && !action.must_be_undone(self.state, step), false);
                     why
                 }
                 _ if std::mem::take(expired) => {
@@ -300,10 +301,10 @@ impl Tx<'_> {
     fn begin_undo(&mut self, operation: &StoredOperation, step: &StoredStep) -> Result<(), ApiError> {
         let action = action_of(step);
         action.check_undo(self.state, step)?;
-        match action.undo(self.state, step) {
-            Some(kind) => self.nested(&unchecked(operation, kind), None, true).map(drop),
-            None => Ok(()),
+        for kind in action.undo_all(self.state, operation, step) {
+            self.nested(&unchecked(operation, kind), None, true)?;
         }
+        Ok(())
     }
 
     /// Applies the command of a step, and checks the caller's access if the command requires it.

@@ -54,13 +54,19 @@ pub(crate) trait Action {
         None
     }
 
+    /// All commands that undo the step, for a step that needs more than the one of [`Self::undo`].
+    fn undo_all(&self, state: &State, _operation: &StoredOperation, step: &StoredStep) -> Vec<Kind> {
+        Vec::from_iter(self.undo(state, step))
+    }
+
     /// For a step that the leader undoes: returns the transient error that undoing it now would cause, if any.
     fn check_undo(&self, _state: &State, _step: &StoredStep) -> Result<(), ApiError> {
         Ok(())
     }
 
-    /// Whether the failed step's object would wait forever. The step is then undone even with `keeps_failed`.
-    fn is_stranded(&self, _state: &State, _step: &StoredStep) -> bool {
+    /// Whether the failed step's object would wait forever, or continue by itself. The step is then undone even with
+    /// `keeps_failed`.
+    fn must_be_undone(&self, _state: &State, _step: &StoredStep) -> bool {
         false
     }
 

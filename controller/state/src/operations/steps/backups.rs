@@ -2,7 +2,8 @@
 
 use drover_proto::v1::command::Kind;
 use drover_proto::v1::{
-    BackupTask, CommandResponse, EndBackupTask, StepState, StoredOperation, StoredStep, VmDeviceState,
+    BackupTask, CommandResponse, DetachDisk, EndBackupTask, StepState, StoredOperation, StoredStep, Vm,
+    VmDeviceState, VmDisk,
 };
 use drover_proto::{ApiError, Code, text};
 
@@ -12,6 +13,7 @@ use super::action::{
 };
 use crate::backups::problems::store_failure;
 use crate::backups::tasks::{host_for, is_passing};
+use crate::levels::FINAL_FAILURES;
 use crate::operations::conflicts::{Intent, is_free};
 use crate::state::backups::{MAINTAIN_STEP, TAKE_STEP, awaits_commit, is_read, job_id, staged};
 use crate::state::{State, host_of, occupies, spec_of};
@@ -154,9 +156,25 @@ impl Action for Commit {
     }
 }
 
-/// Like [`Commit`], then waits until the disks are hot-plugged if the VM is running. As with `AttachDisk`, they stay in
-/// its specification if the hot-plug fails.
+/// Like [`Commit`], then waits until the disks are hot-plugged if the VM is running. If the hot-plug fails, they are
+/// detached, so that the guest does not get them at its next start.
 pub(crate) struct Attach;
+
+/// The VM's disks that the operation has attached, except those that are being detached.
+fn copies<'a>(vm: &'a Vm, operation: &'a StoredOperation) -> impl Iterator<Item = &'a VmDisk> {
+    let is_copy = move |disk: &VmDisk| operation.subjects.contains(&format!("volume/{}", disk.volume));
+    (spec_of(vm).disks.iter()).filter(move |disk| is_copy(disk) && disk.detach_revision == 0)
+}
+
+/// The end of a message about a hot-plug that has failed, or may time out.
+fn fate_of_copies(state: &State, step: &StoredStep) -> String {
+    match state.feature_level >= FINAL_FAILURES {
+        true => {
+            "after a failure the copies are detached, and stay as volumes until you delete them".to_owned()
+        }
+        false => format!("{} keeps the copies until you detach them", step.name),
+    }
+}
 
 impl Action for Attach {
     fn name(&self) -> &'static str {
@@ -187,10 +205,7 @@ impl Action for Attach {
         let Some(vm) = vm_of(state, step).filter(|vm| !vm.deleting) else {
             return cancelled(format!("{} was deleted", step.name));
         };
-        let awaited = spec_of(vm).disks.iter().filter(|disk| {
-            let is_copy = operation.subjects.contains(&format!("volume/{}", disk.volume));
-            is_copy && disk.detach_revision == 0 && occupies(vm)
-        });
+        let awaited = copies(vm, operation).filter(|_| occupies(vm));
         let mut status = Status::Done;
         for disk in awaited {
             let mut devices = vm.devices.iter().flat_map(|devices| &devices.devices);
@@ -201,7 +216,7 @@ impl Action for Attach {
                     let message = text![
                         format!("the hot-plug of volume {} has failed: ", disk.volume),
                         why,
-                        format!("; {} keeps the copies until you detach them", step.name)
+                        format!("; {}", fate_of_copies(state, step))
                     ];
                     return Status::Failed(message.into_reason(&why.code));
                 }
@@ -216,9 +231,9 @@ impl Action for Attach {
             return Work::default();
         };
         let message = format!(
-            "the hot-plug on {} is pending; {} keeps the copies until you detach them",
+            "the hot-plug on {} is pending; {}",
             host_of(vm),
-            step.name
+            fate_of_copies(state, step)
         );
         Work {
             host: host_of(vm).to_owned(),
@@ -226,6 +241,20 @@ impl Action for Attach {
             is_limited: true,
             ..Work::default()
         }
+    }
+
+    fn undo_all(&self, state: &State, operation: &StoredOperation, step: &StoredStep) -> Vec<Kind> {
+        let vm = vm_of(state, step).filter(|vm| !vm.deleting && state.feature_level >= FINAL_FAILURES);
+        let detach = |disk: &VmDisk| {
+            Kind::DetachDisk(DetachDisk {
+                vm: step.name.clone(),
+                volume: disk.volume.clone(),
+            })
+        };
+        vm.into_iter()
+            .flat_map(|vm| copies(vm, operation))
+            .map(detach)
+            .collect()
     }
 
     fn layer(&self) -> Layer {

@@ -1,23 +1,25 @@
 //! Starting a VM from a snapshot. `StoredStep.number` is the restore's number.
 //!
-//! The commit point is `BeginRestore`: from then on the guest may have run, and nothing is undone. A snapshot without memory
-//! starts no VM; its commit point is the report of its job.
+//! The commit point is `BeginRestore`: from then on the guest may have run, so its disks stay, and a VM that fails is only
+//! stopped. A restore without memory starts no VM; its commit point is the report of its job.
 
-use drover_proto::Code;
 use drover_proto::v1::command::Kind;
 use drover_proto::v1::{
     CloneVmRequest, CommandResponse, DeleteVm, Reason, RestoreVm, StopVm, StoredOperation, StoredStep, Vm,
     VmState, backup_job,
 };
+use drover_proto::{Code, text};
 
 use super::action::{
     Action, Layer, ProgressSource, Status, Work, add_subject, bind_vm, cancelled, failed, vm_of,
 };
 use super::snapshots::add_snapshot;
+use crate::levels::FINAL_FAILURES;
 use crate::operations::conflicts::backup_restore_of;
 use crate::state::backups::work_of;
 use crate::state::{State, host_of, occupies, spec_of};
 use crate::storage::disk_snapshots::{disk_restore_of, restore_host};
+use crate::storage::restore_advice::with_disks_only_advice;
 use crate::storage::snapshot_moves::can_restore_from;
 use crate::vms::checks::has_reason;
 
@@ -65,7 +67,7 @@ impl Action for Restore {
         };
         if vm.restored == step.number {
             return match vm.state() {
-                VmState::Failed => failed(vm.reason.as_ref()),
+                VmState::Failed => failed_after_commit(state, vm),
                 VmState::Starting | VmState::Unknown => Status::Committed,
                 _ => Status::Done,
             };
@@ -91,6 +93,9 @@ impl Action for Restore {
         }
         let waits_for_host = clone_request(operation).is_none_or(|request| request.waits_for_host);
         match vm.state() {
+            VmState::Failed if clone_request(operation).is_none() => {
+                failed(advised_reason(state, vm).as_ref())
+            }
             VmState::Failed => failed(vm.reason.as_ref()),
             VmState::Pending if !waits_for_host && has_reason(vm, Code::NoHostFits) => {
                 failed(vm.reason.as_ref())
@@ -111,7 +116,11 @@ impl Action for Restore {
             };
         }
         if vm.state() == VmState::Unknown {
-            return Work::without_host(format!("host {} is down", host_of(vm)), &[]);
+            let sequel = match vm.restored == step.number && state.feature_level >= FINAL_FAILURES {
+                true => "; the disks are restored already, and the guest may be running",
+                false => "",
+            };
+            return Work::without_host(format!("host {} is down{sequel}", host_of(vm)), &[]);
         }
         if occupies(vm) {
             return Work::on(host_of(vm), ProgressSource::Content(step.number));
@@ -125,15 +134,20 @@ impl Action for Restore {
                 Work::without_host(message, &[pool])
             }
             _ => Work {
-                waits_for: vm.reason.clone(),
+                waits_for: advised_reason(state, vm),
                 ..Work::default()
             },
         }
     }
 
     fn undo(&self, state: &State, step: &StoredStep) -> Option<Kind> {
-        let vm = vm_of(state, step).filter(|vm| is_pending(vm, step))?;
-        let name = step.name.clone();
+        let (vm, name) = (vm_of(state, step)?, step.name.clone());
+        if !is_pending(vm, step) {
+            // Otherwise the restart policy would start the VM of a failed operation.
+            let has_failed = vm.restored == step.number && vm.state() == VmState::Failed;
+            let stops = has_failed && state.feature_level >= FINAL_FAILURES;
+            return stops.then_some(Kind::StopVm(StopVm { name }));
+        }
         Some(match vm.restore.as_ref()?.clone {
             // Deleting the VM also deletes its volumes.
             true => Kind::DeleteVm(DeleteVm { name }),
@@ -141,8 +155,9 @@ impl Action for Restore {
         })
     }
 
-    fn is_stranded(&self, state: &State, step: &StoredStep) -> bool {
-        failure_of_needed_move(state, step).is_some()
+    /// `apply::disk_snapshots` withdraws a failed restore without memory.
+    fn must_be_undone(&self, state: &State, step: &StoredStep) -> bool {
+        state.feature_level >= FINAL_FAILURES && !step.disks_only || is_stranded(state, step)
     }
 
     fn is_undone(&self, state: &State, step: &StoredStep) -> bool {
@@ -164,6 +179,7 @@ pub(crate) fn as_clone(request: &CloneVmRequest, snapshot: &str) -> Kind {
         new_addresses: true,
         pool: request.pool.clone(),
         copy_options: request.copy_options.clone(),
+        disks_only: false,
     })
 }
 
@@ -172,6 +188,27 @@ pub(crate) fn clone_request(operation: &StoredOperation) -> Option<&CloneVmReque
         Kind::CloneVm(request) => Some(request),
         _ => None,
     }
+}
+
+/// The status of a restore whose VM has failed after its disks were replaced.
+fn failed_after_commit(state: &State, vm: &Vm) -> Status {
+    match &vm.reason {
+        Some(why) if state.feature_level >= FINAL_FAILURES => {
+            let name = &spec_of(vm).name;
+            let sequel = format!("; {name} is stopped, and has the disks of the snapshot already");
+            Status::Failed(text![why, sequel].into_reason(&why.code))
+        }
+        why => failed(why.as_ref()),
+    }
+}
+
+fn advised_reason(state: &State, vm: &Vm) -> Option<Reason> {
+    (vm.reason.clone()).map(|why| with_disks_only_advice(state, why))
+}
+
+/// Whether the VM would wait forever, because the move of its snapshot has failed.
+pub(super) fn is_stranded(state: &State, step: &StoredStep) -> bool {
+    failure_of_needed_move(state, step).is_some()
 }
 
 /// The failure of a snapshot move that the waiting VM needs in order to start, whoever requested the move.

@@ -10,7 +10,7 @@ use drover_proto::v1::{
 use drover_proto::{ApiError, Code};
 
 use super::action::{Action, Claim, Layer, OwnVms, ProgressSource, Status, Work, cancelled, failed};
-use super::restore::Restore;
+use super::restore::{Restore, is_stranded};
 use super::snapshots::add_snapshot;
 use crate::hosts::host_name;
 use crate::state::State;
@@ -49,7 +49,7 @@ impl Action for Move {
     fn examine(&self, state: &State, operation: &StoredOperation, step: &StoredStep) -> Status {
         // A failed restore step makes the engine undo the move. A restore that would wait forever fails the move step.
         let has_restore_failed = (operation.steps.get(1))
-            .filter(|restore| !Restore.is_stranded(state, restore))
+            .filter(|restore| !is_stranded(state, restore))
             .is_some_and(|restore| matches!(Restore.examine(state, operation, restore), Status::Failed(_)));
         match state.snapshot(&step.name) {
             _ if has_restore_failed => Status::Done,

@@ -383,6 +383,18 @@ pub fn restore(vm: &str, snapshot: &str, clone: &str) -> Kind {
         new_addresses: false,
         pool: String::new(),
         copy_options: None,
+        disks_only: false,
+    })
+}
+
+/// Restores a snapshot without its memory.
+pub fn restore_disks(vm: &str, snapshot: &str, clone: &str) -> Kind {
+    Kind::RestoreVm(RestoreVm {
+        vm: vm.into(),
+        snapshot: snapshot.into(),
+        clone: clone.into(),
+        disks_only: true,
+        ..RestoreVm::default()
     })
 }
 
@@ -395,6 +407,7 @@ pub fn clone_anew(vm: &str, snapshot: &str, clone: &str) -> Kind {
         new_addresses: true,
         pool: String::new(),
         copy_options: None,
+        disks_only: false,
     })
 }
 

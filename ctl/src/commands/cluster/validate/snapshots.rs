@@ -34,7 +34,12 @@ async fn take_and_restore(run: &Run, probe: &mut Probe<'_>) -> Result<Finding> {
     };
     session.client.ask::<rpc::StopVm>(request).await?;
     await_goal(session, VM, run.timeout, Goal::Stopped).await?;
-    let accepted = snapshot::restore(session, VM, &taken.id, "", false, None, None).await;
+    let request = v1::RestoreVmRequest {
+        vm: VM.to_owned(),
+        snapshot: taken.id.clone(),
+        ..v1::RestoreVmRequest::default()
+    };
+    let accepted = snapshot::restore(session, request).await;
     let accepted = accepted.map_err(|failure| skip_if_not_admitted(run, failure))?;
     let restored = snapshot::restored(session, &accepted, run.deadline()).await?;
     probe.epoch = restored.placement.epoch;
