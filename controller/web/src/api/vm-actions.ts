@@ -31,6 +31,10 @@ function staying(kind: string, names: string[]): string {
 
 export const isOff = (vm: Vm) => vm.state === "stopped" || (vm.state === "failed" && !vm.wanted_running);
 
+/** Why the VM cannot be deleted or restored in place; null if it is not protected. */
+export const protection = (vm: Vm) =>
+  vm.spec.protected ? "The VM is protected; end its protection in its settings" : null;
+
 export const start: VmAction = {
   verb: "Start",
   role: "vm-user",
@@ -60,6 +64,6 @@ export const remove: VmAction = {
   verb: "Delete",
   role: "operator",
   loses: "The VM is stopped at once, and its settings are lost for good. Its volumes and snapshots stay.",
-  obstacle: (vm) => (vm.deleting ? "The VM is being deleted" : null),
+  obstacle: (vm) => (vm.deleting ? "The VM is being deleted" : protection(vm)),
   run: act((path) => change("DELETE", "/vms/{vm}", { path }), "is being deleted"),
 };

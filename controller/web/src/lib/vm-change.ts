@@ -17,6 +17,7 @@ export interface VmForm {
   priority: Priority;
   autostart: boolean;
   guestAgent: boolean;
+  protected: boolean;
   migrationPolicy: PolicyForm;
   host: string;
   rules: PlacementRule[];
@@ -46,6 +47,7 @@ export function formOf({ spec }: Pick<Vm, "spec">): VmForm {
     priority: spec.priority,
     autostart: spec.autostart,
     guestAgent: spec.guest_agent,
+    protected: spec.protected,
     migrationPolicy: policyForm(spec.migration_policy),
     host: spec.host ?? "",
     rules: spec.placement_rules,
@@ -73,6 +75,7 @@ export function changeOf(vm: Pick<Vm, "spec">, form: VmForm): VmChange {
   if (form.restart !== before.restart) change.restart = form.restart;
   if (form.autostart !== before.autostart) change.autostart = form.autostart;
   if (form.guestAgent !== before.guestAgent) change.guest_agent = form.guestAgent;
+  if (form.protected !== before.protected) change.protected = form.protected;
   if (form.priority !== before.priority) change.priority = form.priority;
   for (const key of ["host", "kernel", "initrd", "cmdline"] as const) {
     if (form[key] !== before[key]) change[key] = form[key].trim() || null;

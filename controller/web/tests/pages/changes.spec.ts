@@ -137,6 +137,16 @@ test("a snapshot is taken, restored in place and as a new VM, and deleted", asyn
 
   await page.goBack();
   await expect(page.getByRole("heading", { level: 1, name: "web" })).toBeVisible();
+  await click(page, "New VM from monday");
+  await page.getByLabel("Name of the new VM").fill("cold");
+  await page.getByLabel("Restore only the disks").check();
+  await expect(page.getByLabel("Assign new addresses")).toBeHidden();
+  await submit(page, "Create");
+  await expect(page).toHaveURL("/vms/cold");
+  expect(restores.at(-1)).toEqual({ clone: "cold", disks_only: true });
+
+  await page.goBack();
+  await expect(page.getByRole("heading", { level: 1, name: "web" })).toBeVisible();
   await click(page, "Delete monday");
   await submit(page, "Delete the snapshot");
   await expect(page.getByRole("region", { name: "Snapshots" })).toContainText("No snapshots");

@@ -88,6 +88,14 @@ test("a volume is renamed", async ({ page }) => {
   expect(bodies).toEqual([{ name: "attic" }]);
 });
 
+test("a volume is protected", async ({ page }) => {
+  await serve(page);
+  const bodies = await bodiesOf(page, "POST /volumes/archive/protection");
+  await page.goto("/storage");
+  await click(page, "Protect archive");
+  await expect.poll(() => bodies).toEqual([{ protected: true }]);
+});
+
 test("data that a scan finds is adopted", async ({ page }) => {
   await serve(page, admin, { "/pools/fast/scan": scan });
   const bodies = await bodiesOf(page, "POST /pools/fast/adopt");

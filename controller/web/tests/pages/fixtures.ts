@@ -201,6 +201,7 @@ export function vm(name: string, changes: Partial<Vm> = {}): Vm {
       restart: "on-failure",
       priority: "normal",
       autostart: false,
+      protected: false,
       migration_policy: {
         max_downtime_ms: null,
         max_throttle_percent: null,
@@ -658,6 +659,7 @@ export function volume(name: string, changes: Partial<Volume> = {}): Volume {
     pool_free_bytes: null,
     read_only: false,
     backup_excluded: false,
+    protected: false,
     used: true,
     kept_for: [],
     vms: [],

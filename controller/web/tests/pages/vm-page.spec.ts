@@ -84,6 +84,18 @@ test("a note keeps its lines, stays text, is bounded, and is removed", async ({ 
   expect(web.spec.note).toBeNull();
 });
 
+test("a protected VM cannot be deleted", async ({ page }) => {
+  const web = vm("web");
+  await serve(page, undefined, { "/vms/web": web });
+  await onChange(page, "PATCH /vms/web", (body) => ({ ...web, spec: Object.assign(web.spec, body) }));
+  await page.goto("/vms/web");
+  await page.getByRole("region", { name: "Settings" }).getByRole("button", { name: "Change" }).click();
+  await page.getByLabel("Protect from deletion and restores").check();
+  await submit(page, "Save");
+  const deletion = page.getByRole("button", { name: "Delete", exact: true });
+  await expect(deletion).toHaveAccessibleDescription(/is protected/);
+});
+
 test("a viewer cannot edit the note", async ({ page }) => {
   await serve(page, viewer);
   await page.goto("/vms/web");

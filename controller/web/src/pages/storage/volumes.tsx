@@ -12,6 +12,7 @@ import { counted, mib, percent } from "../../lib/format";
 import { at } from "../../lib/path";
 import { query } from "../../lib/router";
 import { volumeState } from "../../lib/storage";
+import { useAction } from "../../parts/action";
 import { Button } from "../../parts/button";
 import { ConfirmCancel } from "../../parts/confirm";
 import { DialogButton } from "../../parts/dialog-button";
@@ -151,6 +152,17 @@ function Actions({ volume, onAsk }: LineProps) {
     await change("POST", "/volumes/{volume}/move/cancel", { path: { volume: name } });
     touch(`volume/${name}`);
   };
+  const protecting = useAction();
+  const switchProtection = () =>
+    protecting.run(
+      async () => {
+        const body = { protected: !volume.protected };
+        await change("POST", "/volumes/{volume}/protection", { path: { volume: name }, body });
+        touch(`volume/${name}`);
+      },
+      volume.protected ? `${name} is not protected` : `${name} is protected from deletion and restores`,
+    );
+  const protect = volume.protected ? "Unprotect" : "Protect";
   const fixed =
     (volume.export === null ? null : "The volume is on an NBD export") ??
     (state === "ready" ? null : "The volume is not ready");
@@ -182,7 +194,17 @@ function Actions({ volume, onAsk }: LineProps) {
       {button("Move", denied ?? fixed)}
       {button("Resize", forbidden("operator", labelsOfNewVm()) ?? fixed)}
       {button("Rename", forbidden("operator", labelsOfNewVm()))}
-      {button("Delete", vms.length > 0 ? attached : notOwn)}
+      <Button
+        little
+        look="quiet"
+        label={`${protect} ${name}`}
+        why={forbidden("operator", labelsOfNewVm())}
+        busy={protecting.busy}
+        onClick={switchProtection}
+      >
+        {protect}
+      </Button>
+      {!volume.protected && button("Delete", vms.length > 0 ? attached : notOwn)}
     </>
   );
 }

@@ -57,6 +57,7 @@ export function SettingsPanel({ vm, etag }: { vm: Vm; etag: string | null }) {
           ["Pinned to host", spec.host],
           ["Placement", spec.rules.join(", ")],
           ["Migration policy", policyInWords(spec.migration_policy)],
+          ["Protected", spec.protected && "from deletion and restores"],
           ["Labels", spec.labels.join(", ")],
           ["Kernel", spec.kernel ?? (spec.boot === "direct" && "from its first disk")],
           ["Initrd", spec.initrd],
@@ -195,6 +196,9 @@ function SettingsDialog({ vm, etag, onClose }: { vm: Vm; etag: string | null; on
         value={form.labels}
         onValue={set("labels")}
       />
+      <Check checked={form.protected} onValue={set("protected")}>
+        Protect from deletion and restores
+      </Check>
       <Folded title="Migration policy">
         <MigrationPolicyFields
           value={form.migrationPolicy}

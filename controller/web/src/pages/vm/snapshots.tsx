@@ -5,6 +5,7 @@ import { touch, useLive } from "../../api/live";
 import { forbidden } from "../../api/session";
 import { snapshotsOf } from "../../api/sources";
 import type { FreezePolicy, Snapshot, SnapshotPhase, Vm } from "../../api/types";
+import { protection } from "../../api/vm-actions";
 import { bytes, micros, percent } from "../../lib/format";
 import { at } from "../../lib/path";
 import { navigate } from "../../lib/router";
@@ -74,19 +75,7 @@ export function SnapshotsPanel({ vm }: { vm: Vm }) {
       {question?.what === "take" && <TakeDialog vm={vm} onClose={close} />}
       {question?.what === "clone" && <CloneDialog vm={vm} snapshot={question.snapshot} onClose={close} />}
       {question?.what === "move" && <MoveDialog snapshot={question.snapshot} onClose={close} />}
-      {question?.what === "restore" && (
-        <Confirm
-          title={`Restore ${vm.name} from ${question.snapshot.name}?`}
-          submit="Restore"
-          loses={`Everything that ${vm.name} wrote to its disks after this snapshot is lost.`}
-          onSubmit={async () => {
-            await change("POST", "/snapshots/{id}/restore", { path: { id: question.snapshot.id }, body: {} });
-            touch(`vm/${vm.name}`);
-            say(`${vm.name} is being restored from ${question.snapshot.name}`);
-          }}
-          onClose={close}
-        />
-      )}
+      {question?.what === "restore" && <RestoreDialog vm={vm} snapshot={question.snapshot} onClose={close} />}
       {question?.what === "delete" && (
         <Confirm
           title={`Delete the snapshot ${nameOf(question.snapshot)}?`}
@@ -136,7 +125,7 @@ function Line({ vm, snapshot, ask }: { vm: Vm; snapshot: Snapshot; ask: (questio
             little
             look="quiet"
             label={`Restore ${name}`}
-            why={operator ?? notReady ?? restoring}
+            why={operator ?? notReady ?? protection(vm) ?? restoring}
             onClick={() => ask({ what: "restore", snapshot })}
           >
             Restore
@@ -234,26 +223,67 @@ function MoveDialog({ snapshot, onClose }: { snapshot: Snapshot; onClose: () => 
   );
 }
 
-function CloneDialog({ vm, snapshot, onClose }: { vm: Vm; snapshot: Snapshot; onClose: () => void }) {
+interface RestoreProps {
+  vm: Vm;
+  snapshot: Snapshot;
+  onClose: () => void;
+}
+
+const WITHOUT_MEMORY = "Restore only the disks, without memory; the VM stays stopped";
+
+function RestoreDialog({ vm, snapshot, onClose }: RestoreProps) {
+  const [omitsMemory, setOmitsMemory] = useState(false);
+  const submit = async () => {
+    const body = omitsMemory ? { disks_only: true } : {};
+    await change("POST", "/snapshots/{id}/restore", { path: { id: snapshot.id }, body });
+    touch(`vm/${vm.name}`);
+    say(`${vm.name} is being restored from ${snapshot.name}`);
+  };
+  return (
+    <Confirm
+      title={`Restore ${vm.name} from ${snapshot.name}?`}
+      submit="Restore"
+      loses={`Everything that ${vm.name} wrote to its disks after this snapshot is lost.`}
+      onSubmit={submit}
+      onClose={onClose}
+    >
+      {!snapshot.disks_only && (
+        <Check checked={omitsMemory} onValue={setOmitsMemory}>
+          {WITHOUT_MEMORY}
+        </Check>
+      )}
+    </Confirm>
+  );
+}
+
+function CloneDialog({ vm, snapshot, onClose }: RestoreProps) {
+  const [omitsMemory, setOmitsMemory] = useState(false);
+  const hasMemory = !snapshot.disks_only && !omitsMemory;
   const [name, setName] = useState("");
   const [hasNewAddresses, setNewAddresses] = useState(true);
   const [pool, setPool] = useState("");
   const [copy, setCopy] = useState<CopyOptions>({});
   const submit = async () => {
-    const body = { clone: name, new_addresses: hasNewAddresses, ...copy, ...(pool !== "" && { pool }) };
+    const how = omitsMemory ? { disks_only: true } : { new_addresses: hasNewAddresses };
+    const body = { clone: name, ...how, ...copy, ...(pool !== "" && { pool }) };
     await change("POST", "/snapshots/{id}/restore", { path: { id: snapshot.id }, body });
     navigate(at`/vms/${name}`);
   };
   return (
     <FormDialog title={`New VM from ${nameOf(snapshot)}`} submit="Create" onSubmit={submit} onClose={onClose}>
       <p>
-        {snapshot.disks_only
-          ? "The new VM is stopped. It has its own volumes, addresses and cloud-init identity."
-          : "The new VM resumes from the snapshot, with its own volumes."}
+        {hasMemory
+          ? "The new VM resumes from the snapshot, with its own volumes."
+          : "The new VM is stopped. It has its own volumes, addresses and cloud-init identity."}
       </p>
       <TextField label="Name of the new VM" value={name} onValue={setName} required />
       {!forbidden("operator") && <PoolField value={pool} onValue={setPool} />}
       {!snapshot.disks_only && (
+        <Check checked={omitsMemory} onValue={setOmitsMemory}>
+          {WITHOUT_MEMORY}
+        </Check>
+      )}
+      {hasMemory && (
         <Check checked={hasNewAddresses} onValue={setNewAddresses}>
           {snapshot.vm_deleted
             ? "Assign new addresses instead of those of the deleted VM"
