@@ -29,7 +29,7 @@ const STATUS: &str = "ctl cluster status -o json";
 const LOG_IN: &str = r#"curl --silent --show-error --fail --insecure -H 'content-type: application/json' \
   --data '{"user": "ada", "password": "correct horse battery"}' https://10.0.0.2:7443/api/v1/session"#;
 /// A command that the release's feature level lacks.
-const SET_NOTE: &str = "ctl vm set idle --note upgraded";
+const PROTECT: &str = "ctl vm set idle --protect";
 /// Commands, and the fields of their output that an upgrade must not change.
 const KEPT: [(&str, &[&str]); 4] = [
     ("ctl cluster status", &["/id", "/settings/lease_ms"]),
@@ -102,7 +102,7 @@ fn upgrade(site: &Site) {
         if upgraded > 0 {
             let cluster = admin.json(STATUS);
             assert!(has_level(&cluster, PACKAGED.1), "{cluster:#}");
-            admin.await_refusal(SET_NOTE, "[protocol_version]");
+            admin.await_refusal(PROTECT, "[protocol_version]");
         }
         site.on(node).run(&format!("cd new; {install}"));
         site.await_controllers();
@@ -157,8 +157,8 @@ fn the_packages_upgrade_a_released_cluster_and_keep_its_objects() {
     assert_eq!(kept_fields(&site), before);
     admin.run("ctl volume export data data.qcow2; qemu-img compare -f raw -F qcow2 data.raw data.qcow2");
     assert_has(&admin.run(LOG_IN), "ada\"");
-    admin.run(SET_NOTE);
-    assert_eq!(admin.json("ctl vm show idle -o json")["spec"]["note"], "upgraded");
+    admin.run(PROTECT);
+    assert_eq!(admin.json("ctl vm show idle -o json")["spec"]["protected"], true);
     let events = admin.run("ctl events");
     assert!(!events.contains("vm.failover"), "{events}");
 }

@@ -17,8 +17,8 @@ use drover_chaos_cluster::process::find;
 use drover_chaos_cluster::{Client, Machines, Setup, await_some};
 use drover_proto::Code;
 use drover_proto::v1::{
-    DrainPhase, OnStuck, RestartPolicy, ShutdownClusterRequest, UpdateVmRequest, VmPriority, VmSpec,
-    VmmBuild, WhoAmIRequest,
+    DrainPhase, OnStuck, RestartPolicy, SetVolumeProtectionRequest, ShutdownClusterRequest, UpdateVmRequest,
+    VmPriority, VmSpec, VmmBuild, WhoAmIRequest,
 };
 use drover_state::levels::FEATURE_LEVEL;
 
@@ -199,11 +199,25 @@ pub(super) fn await_newest_level(client: &Client) {
 
 /// While a released controller remains, the commands that it lacks change nothing, whichever controller leads.
 fn assert_newer_commands_are_refused(cluster: &Cluster) {
+    // That level has `SetVolumeProtection`.
+    if released_level() >= 5 {
+        return;
+    }
+    // The client passes over the controllers that do not know the method.
+    let request = SetVolumeProtectionRequest {
+        name: "data".to_owned(),
+        protected: true,
+        ..SetVolumeProtectionRequest::default()
+    };
+    let answer = cluster.client.call(&request, |mut client, request| async move {
+        client.set_volume_protection(request).await
+    });
+    assert_eq!(answer.expect_err("a refusal").code, Code::ProtocolVersion);
+
     // That level has `ShutdownCluster`.
     if released_level() >= 3 {
         return;
     }
-    // The client passes over the controllers that do not know the method.
     let answer = cluster.client.call(
         &ShutdownClusterRequest::default(),
         |mut client, request| async move { client.shutdown_cluster(request).await },

@@ -426,9 +426,20 @@ fn hosts_run_the_stored_vm() {
     };
     match stored.ctl(&format!("vm snapshot restore {VM} s1 --as copy")) {
         Ok(_) => drop(client.await_running("copy")),
-        Err(why) => assert!(
-            why.contains("CPU features") || why.contains("CPU from") || has_other_rate(&why),
-            "{why}"
-        ),
+        Err(why) => {
+            let has_other_cpu = why.contains("CPU features") || why.contains("CPU from");
+            assert!(has_other_cpu || has_other_rate(&why), "{why}");
+            assert!(why.contains("--disks-only"), "{why}");
+        }
+    }
+
+    // Its disks boot on any CPU.
+    stored
+        .ctl(&format!("vm snapshot restore {VM} s1 --disks-only --as cold"))
+        .expect("the disks are restored");
+    stored.ctl("vm start cold").expect("the copy starts");
+    let mut console = Console::new("cold");
+    if console.await_more(&client, 2).disk.is_some() {
+        console.journal_found(1);
     }
 }
