@@ -375,6 +375,7 @@ impl Config {
             allow_plaintext: settings.allow_plaintext.unwrap_or(default.allow_plaintext),
             start_delay_ms: default.start_delay_ms,
             team_images: false,
+            trash_retention_ms: None,
             fence_after_ms: 0,
             migration_policy: None,
         }

@@ -8,7 +8,7 @@ use clap::{CommandFactory, Parser, Subcommand, ValueEnum};
 use crate::commands::{
     Global, Session, alert, audit, backup, ca, ceph, cluster, controller, events, firewall, host, image,
     local, maintenance, migrate, network, notify, operation, placement, pool, publication, quota, token, top,
-    user, vm, volume,
+    trash, user, vm, volume,
 };
 use crate::failure::{AFTER_HELP, CliError, Result};
 use crate::help::{Group, grouped};
@@ -30,6 +30,7 @@ pub const COMMAND_GROUPS: &[Group] = &[
             "firewall",
             "image",
             "backup",
+            "trash",
         ],
     ),
     (
@@ -144,6 +145,9 @@ pub enum Command {
     Firewall(firewall::FirewallCommand),
     /// Back up VMs to stores outside the pools, and restore them
     Backup(backup::BackupArgs),
+    /// Bring back deleted VMs and volumes, and the disks that restores have replaced
+    #[command(subcommand)]
+    Trash(trash::TrashCommand),
     /// Migrate a VM to another host, running or stopped
     Migrate(migrate::MigrateArgs),
     /// List, follow and cancel migrations
@@ -257,6 +261,7 @@ pub async fn run(Cli { global, command }: Cli) -> Result<()> {
             dev::note_missing_store(global.context.as_deref(), out);
             Box::pin(backup::run(&session, args)).await
         }
+        Command::Trash(command) => trash::run(&open().await?, command).await,
         Command::Migrate(args) => migrate::migrate(&open().await?, args).await,
         Command::Migration(command) => migrate::run(&open().await?, command).await,
         Command::Operation(command) => operation::run(&open().await?, command).await,
@@ -425,6 +430,8 @@ mod tests {
             "ctl backup restore web@latest --keep-identity",
             "ctl backup restore web@latest --network lan",
             "ctl backup attach web@latest",
+            "ctl volume delete data --purge --keep-data",
+            "ctl cluster set --trash-retention 366d",
             "ctl vm snapshot create",
             "ctl vm snapshot create vm1 --wait --no-wait",
             "ctl vm snapshot restore vm1 s1 --as",

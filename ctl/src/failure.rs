@@ -188,6 +188,7 @@ pub fn exit_for(code: Code) -> Exit {
         | Code::QuotaNotFound
         | Code::NotifyTargetNotFound
         | Code::SilenceNotFound
+        | Code::TrashEntryNotFound
         | Code::TokenNotFound => Exit::NotFound,
         Code::VmExists
         | Code::UserExists

@@ -199,6 +199,8 @@ codes! {
     NotifyFailed = "notify_failed", FailedPrecondition;
     /// The subject has no such silence, or it has expired.
     SilenceNotFound = "silence_not_found", NotFound;
+    /// The trash has no entry with this name or ID.
+    TrashEntryNotFound = "trash_entry_not_found", NotFound;
     /// The label has no quota.
     QuotaNotFound = "quota_not_found", NotFound;
     /// The request needs more vCPUs, memory or storage than the team's quota has left.

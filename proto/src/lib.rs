@@ -35,6 +35,7 @@ pub mod side_effects;
 pub mod slots;
 pub mod space;
 pub mod text;
+pub mod trash;
 pub mod unary;
 mod unreachable;
 pub mod vcpus;

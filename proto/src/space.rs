@@ -87,6 +87,11 @@ impl Space {
         self.free_bytes
     }
 
+    /// The free space that copies must leave.
+    pub fn reserve_bytes(self) -> u64 {
+        self.reserve_bytes
+    }
+
     /// The free space above the reserve.
     pub fn spare_bytes(self) -> u64 {
         self.free_bytes.saturating_sub(self.reserve_bytes)
@@ -193,6 +198,15 @@ impl Shortage {
             .and(" MiB and ")
             .and(Text::capacity(self.space.reserve_bytes.div_ceil(MIB)))
             .and(" MiB must remain; free some space there, or use other storage")
+    }
+
+    /// The bytes that a copy lacks, if `message` quotes [`Shortage::text`].
+    pub fn missing_bytes(message: &str) -> Option<u64> {
+        let (before, after) = message.split_once(AFTER_FREE_SPACE)?;
+        let free_mib: u64 = before.rsplit(' ').next()?.parse().ok()?;
+        let mut figures = after.split(' ').filter_map(|word| word.parse::<u64>().ok());
+        let wanted_mib = figures.next()?.saturating_add(figures.next()?);
+        Some(wanted_mib.saturating_sub(free_mib).saturating_mul(MIB))
     }
 
     /// The error `disk_unusable` with [`Shortage::text`].

@@ -15,14 +15,14 @@ use drover_proto::v1::{
     AttachDiskToVmRequest, AttachNicToVmRequest, CancelMigrationRequest, Cluster as ClusterInfo,
     ConfirmHostOffRequest, ConnectPortRequest, CreateNetworkRequest, CreateSnapshotRequest, CreateVmRequest,
     CreateVolumeRequest, DeleteNetworkRequest, DeleteSnapshotRequest, DeleteVmRequest, DeleteVolumeRequest,
-    DetachDiskFromVmRequest, DetachNicFromVmRequest, DrainHostRequest, Event, GetBackupRequest,
-    GetClusterRequest, GetMigrationRequest, GetSnapshotRequest, GetVmRequest, Host, ListEventsRequest,
-    ListHostsRequest, ListMigrationsRequest, ListOperationsRequest, ListVolumesRequest, MigrateVmRequest,
-    Migration, MigrationForecast, MigrationOptions, MigrationPhase, Network, OnStuck, OperationRecord,
-    PostcopyMigrationRequest, ReadConsoleRequest, ReadConsoleResponse, ReleaseHostRequest,
+    DetachDiskFromVmRequest, DetachNicFromVmRequest, DrainHostRequest, EmptyTrashRequest, Event,
+    GetBackupRequest, GetClusterRequest, GetMigrationRequest, GetSnapshotRequest, GetVmRequest, Host,
+    ListEventsRequest, ListHostsRequest, ListMigrationsRequest, ListOperationsRequest, ListVolumesRequest,
+    MigrateVmRequest, Migration, MigrationForecast, MigrationOptions, MigrationPhase, Network, OnStuck,
+    OperationRecord, PostcopyMigrationRequest, ReadConsoleRequest, ReadConsoleResponse, ReleaseHostRequest,
     ResizeVolumeRequest, RestartPolicy, RestoreClusterRequest, RestoreHostRequest, RestoreVmRequest,
     SetHostBandwidthRequest, SetVmAvailabilityRequest, SetVmMemoryRequest, ShutdownVmRequest, Snapshot,
-    SnapshotPhase, StartVmRequest, StopVmRequest, Vm, VmDisk, VmNic, VmSpec, VmState, Volume,
+    SnapshotPhase, StartVmRequest, StopVmRequest, TrashChange, Vm, VmDisk, VmNic, VmSpec, VmState, Volume,
     WatchMigrationRequest, WriteConsoleRequest,
 };
 use drover_proto::{ApiError, Code};
@@ -581,15 +581,27 @@ impl Client {
         })
     }
 
-    /// Deletes a volume, and with `remove_content` its data.
+    /// Deletes a volume, and with `remove_content` its data, without the trash.
     pub fn delete_volume(&self, name: &str, remove_content: bool) -> Result<Volume, ApiError> {
         let request = DeleteVolumeRequest {
             request_id: request_id(),
             name: name.to_owned(),
             remove_content,
+            purge: remove_content,
         };
         self.call(&request, |mut client, request| async move {
             client.delete_volume(request).await
+        })
+    }
+
+    /// Deletes all entries of the trash with their data.
+    pub fn empty_trash(&self) -> Result<TrashChange, ApiError> {
+        let request = EmptyTrashRequest {
+            request_id: request_id(),
+            name: String::new(),
+        };
+        self.call(&request, |mut client, request| async move {
+            client.empty_trash(request).await
         })
     }
 
@@ -639,11 +651,12 @@ impl Client {
         })
     }
 
-    /// Deletes a VM.
+    /// Deletes a VM, without the trash.
     pub fn delete_vm(&self, name: &str) -> Result<Vm, ApiError> {
         let request = DeleteVmRequest {
             request_id: request_id(),
             name: name.to_owned(),
+            purge: true,
         };
         self.call(&request, |mut client, request| async move {
             client.delete_vm(request).await

@@ -36,6 +36,7 @@ pub mod restarts;
 pub mod shutdowns;
 mod silences;
 mod starts;
+mod trash;
 mod witnesses;
 
 use std::sync::Arc;
@@ -126,6 +127,7 @@ pub fn spawn(consensus: &Consensus, memory: &Arc<LeaderMemory>) -> JoinSet<()> {
     );
     start(&mut tasks, consensus, host_problems::HostProblems(memory.clone()));
     start(&mut tasks, consensus, pool_space::PoolSpace(memory.clone()));
+    start(&mut tasks, consensus, trash::Trash::new(memory.clone()));
     start(
         &mut tasks,
         consensus,

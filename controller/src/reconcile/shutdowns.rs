@@ -180,7 +180,13 @@ mod tests {
         let mut task = Shutdowns::default();
         apply(&mut state, shutdown(10));
         task.plan(&state, begin);
-        apply(&mut state, Kind::DeleteVm(DeleteVm { name: "vm1".into() }));
+        apply(
+            &mut state,
+            Kind::DeleteVm(DeleteVm {
+                name: "vm1".into(),
+                purge: false,
+            }),
+        );
         let stopped = ReportVmRequest {
             host: "host1".into(),
             vm: "vm1".into(),

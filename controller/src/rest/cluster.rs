@@ -75,6 +75,9 @@ struct SettingsChange {
     start_delay_ms: Option<u64>,
     /// Whether teams may use, and so read, images that are not published to them.
     team_images: Option<bool>,
+    /// Time for which entries stay in the trash, in milliseconds; at most 365 days. It also applies to existing entries, and
+    /// 0 turns the trash off.
+    trash_retention_ms: Option<u64>,
     /// Changes to the migration policy of the cluster; null resets all its fields.
     #[serde(default, deserialize_with = "MigrationPolicyChange::null_as_reset")]
     migration_policy: Option<MigrationPolicyChange>,
@@ -95,7 +98,7 @@ struct NewWitnessChoice {
     hosts: Option<Vec<String>>,
 }
 
-/// Change the lease, the witnesses, the automatic fence, the start delay, the migration policy or teams' images
+/// Change the lease, the witnesses, the automatic fence, the start delay, the trash, the migration policy or teams' images
 #[utoipa::path(patch, path = "/cluster/settings", request_body = SettingsChange, responses((status = 200, body = ClusterView)))]
 async fn change_settings(call: Call, Input(change): Input<SettingsChange>) -> Answer<ClusterView> {
     let request = v1::UpdateSettingsRequest {
@@ -103,6 +106,7 @@ async fn change_settings(call: Call, Input(change): Input<SettingsChange>) -> An
         lease_ms: change.lease_ms,
         start_delay_ms: change.start_delay_ms,
         team_images: change.team_images,
+        trash_retention_ms: change.trash_retention_ms,
         migration_policy: change.migration_policy.map(v1::MigrationPolicyChange::from),
         fence_after_ms: change.fence_after_ms,
         witnesses: change.witnesses.map(|choice| v1::WitnessChoice {

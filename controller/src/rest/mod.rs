@@ -70,6 +70,7 @@ mod side_effects;
 mod snapshots;
 mod socket;
 mod sso;
+mod trash;
 mod unread_body;
 mod vm_backups;
 mod vms;
@@ -141,6 +142,7 @@ fn routes() -> OpenApiRouter<Rest> {
         ("load", load::routes()),
         ("volumes", volumes::routes()),
         ("volumes", volume_export::routes()),
+        ("volumes", trash::routes()),
         ("volumes", pools::routes()),
         ("volumes", ceph::routes()),
         ("networks", networks::routes()),

@@ -62,6 +62,10 @@ const NAMES: [(&str, &str); 22] = [
     ("label", "Label of the team, such as `team=web`; percent-encoded"),
     ("kind", "`template`, `image` or `network`"),
     ("object", "Name of the published VM, image or network"),
+    (
+        "entry",
+        "ID of an entry of the trash, such as `db@7`, or its name",
+    ),
     ("id", "ID of the object"),
 ];
 

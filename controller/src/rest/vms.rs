@@ -16,7 +16,7 @@ use drover_views::{
 use serde::Deserialize;
 use tokio::time::timeout;
 use tonic::{Response, Status};
-use utoipa::ToSchema;
+use utoipa::{IntoParams, ToSchema};
 use utoipa_axum::router::OpenApiRouter;
 use utoipa_axum::routes;
 
@@ -168,13 +168,31 @@ async fn update(mut call: Call, request: UpdateVmRequest) -> Result<Response<Vm>
     result
 }
 
-/// Stop and delete a VM
+#[derive(Debug, Deserialize, IntoParams)]
+#[serde(deny_unknown_fields)]
+#[into_params(parameter_in = Query)]
+struct DeleteVmQuery {
+    /// Skip the trash.
+    #[serde(default)]
+    #[param(required = false)]
+    purge: bool,
+}
+
+/// Stop a VM, and move it to the trash
 ///
 /// Its volumes and snapshots remain; `left_behind` lists them.
-#[utoipa::path(delete, path = "/vms/{vm}", responses((status = 200, body = VmView)))]
-async fn delete_vm(call: Call, At(name): At<String>, _: Input<Nothing>) -> Answer<VmView> {
-    let request_id = call.id();
-    let request = DeleteVmRequest { request_id, name };
+#[utoipa::path(delete, path = "/vms/{vm}", params(DeleteVmQuery), responses((status = 200, body = VmView)))]
+async fn delete_vm(
+    call: Call,
+    At(name): At<String>,
+    Params(query): Params<DeleteVmQuery>,
+    _: Input<Nothing>,
+) -> Answer<VmView> {
+    let request = DeleteVmRequest {
+        request_id: call.id(),
+        name,
+        purge: query.purge,
+    };
     answer(call.api.delete_vm(call.with(request))).await
 }
 

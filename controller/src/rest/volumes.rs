@@ -144,13 +144,17 @@ async fn resize_volume(
 #[serde(deny_unknown_fields)]
 #[into_params(parameter_in = Query)]
 struct DeleteVolumeQuery {
-    /// Keep the volume's data in the pool.
+    /// Keep the volume's data in the pool for good, outside the trash.
     #[serde(default)]
     #[param(required = false)]
     keep_data: bool,
+    /// Skip the trash, and also delete the volume's data that restores have replaced.
+    #[serde(default)]
+    #[param(required = false)]
+    purge: bool,
 }
 
-/// Delete a volume and its data
+/// Move a volume to the trash
 #[utoipa::path(delete, path = "/volumes/{volume}", params(DeleteVolumeQuery), responses((status = 200, body = VolumeView)))]
 async fn delete_volume(
     call: Call,
@@ -162,6 +166,7 @@ async fn delete_volume(
         request_id: call.id(),
         name,
         remove_content: !query.keep_data,
+        purge: query.purge,
     };
     answer(call.api.delete_volume(call.with(request))).await
 }

@@ -291,6 +291,12 @@ pub const FINAL_FAILURES: u32 = 5;
 /// The disks of a snapshot can be restored without its memory, and the errors of a restore advise that.
 pub const DISK_RESTORES: u32 = 5;
 
+/// Deleted VMs and volumes, and the disks that a restore replaces, stay in a trash.
+pub const TRASH: u32 = drover_proto::trash::FEATURE_LEVEL;
+
+/// A volume that a backup's restore has created takes the place of its original in later restores.
+pub const VOLUME_ORIGINS: u32 = 5;
+
 /// A rename also changes the subjects of the VM's ended operations.
 pub const RENAMED_SUBJECTS: u32 = 4;
 

@@ -44,6 +44,7 @@ mod vms;
 pub use hosts::{cluster_shutdown, fencing, terms};
 pub use migrations::{former_limits, host_bandwidth, migration_policy, preflight};
 pub use scheduling::{admission, balance, drain, drain_steps, evacuation, placement, start_queue};
+pub use storage::trash_space;
 pub use vms::cloud_input;
 
 pub use apply::{

@@ -212,6 +212,10 @@ pub const SNAPSHOTS_OF_VM_MAX: usize = 64;
 pub const SNAPSHOTS_MAX: usize = 10_000;
 /// Maximum number of image imports, and removals, that a host gets at the same time.
 pub const HOST_TASKS_MAX: usize = 64;
+/// Maximum size of the trash's records, in bytes. Beyond it, the team with the largest share loses its oldest entries.
+pub const TRASH_BYTES_MAX: usize = 8 << 20;
+/// Minimum size with which an entry counts. It bounds their number, so that the removals of all of them can be pending.
+pub const TRASH_ENTRY_BYTES_MIN: usize = 1 << 10;
 /// Maximum number of pending removals of volume data. Beyond it, the oldest data is left on the storage.
 pub const REMOVALS_MAX: usize = 10_000;
 /// Maximum size of a VM's user data, in bytes. Other clouds have the same limit.

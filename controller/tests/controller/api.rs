@@ -199,6 +199,7 @@ async fn a_vm_is_created_run_and_handed_over_through_any_controller() {
     let delete = v1::DeleteVmRequest {
         request_id: "delete-1".into(),
         name: "vm1".into(),
+        purge: false,
     };
     client.delete_vm(delete).await.unwrap();
     let gone = client
@@ -988,6 +989,7 @@ async fn removal_report_is_accepted_only_from_the_assigned_host() {
         request_id: "delete".into(),
         name: "data".into(),
         remove_content: true,
+        purge: true,
     };
     client.delete_volume(request).await.unwrap();
     let ordered = |host: &str| {

@@ -122,6 +122,7 @@ async fn failure_report_is_accepted_for_import_jobs_but_not_removal_jobs() {
         request_id: "delete".into(),
         name: "root".into(),
         remove_content: true,
+        purge: true,
     };
     user(&cluster, 0).delete_volume(request).await.unwrap();
     let removal = with_jobs(&mut host1).await.jobs.remove(0);

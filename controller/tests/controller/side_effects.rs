@@ -82,6 +82,7 @@ async fn side_effects_reach_a_followers_client_and_its_retry_but_no_record() {
     let request = v1::DeleteVmRequest {
         request_id: "delete-web".into(),
         name: "web".into(),
+        purge: false,
     };
     let first = admin
         .delete_vm(request.clone())

@@ -68,6 +68,7 @@ const ROUTES: readonly (readonly [pattern: string, page: (params: Params) => JSX
   ["/storage/images", () => <StoragePage tab="Images" />],
   ["/storage/pools", () => <StoragePage tab="Pools" />],
   ["/storage/ceph", () => <StoragePage tab="Ceph" />],
+  ["/storage/trash", () => <StoragePage tab="Trash" />],
   ["/backups", () => <BackupsPage tab="Status" />],
   ["/backups/contents", () => <BackupsPage tab="Contents" />],
   ["/backups/stores", () => <BackupsPage tab="Stores" />],

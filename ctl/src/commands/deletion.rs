@@ -1,8 +1,9 @@
 //! The questions before VMs and volumes are deleted or overwritten. Nothing is asked if the cluster will refuse anyway.
 
-use drover_proto::v1;
+use drover_proto::{trash, v1};
 
 use super::Session;
+use crate::client::RetryPolicy;
 use crate::confirm::Consent;
 use crate::failure::Result;
 
@@ -15,24 +16,37 @@ async fn vm_at_risk(session: &Session, consent: Consent, name: &str) -> Result<O
     Ok(vm.filter(|vm| vm.spec.as_ref().is_some_and(|spec| !spec.protected)))
 }
 
+/// Whether the data goes to the trash, so that the command can be undone.
+async fn has_undo(session: &Session, purge: bool) -> Result<bool> {
+    if purge {
+        return Ok(false);
+    }
+    let cluster = session.client.cluster(false, RetryPolicy::default()).await?;
+    Ok(trash::retention_ms(&cluster.settings.unwrap_or_default(), cluster.feature_level) > 0)
+}
+
 fn may_run(vm: &v1::Vm) -> bool {
     !matches!(vm.state(), v1::VmState::Stopped | v1::VmState::Failed)
 }
 
-/// Asks before a VM is deleted.
-pub async fn confirm_vm(session: &Session, consent: Consent, name: &str) -> Result<()> {
+/// Asks before a VM is deleted while it runs, or for good.
+pub async fn confirm_vm(session: &Session, consent: Consent, name: &str, purge: bool) -> Result<()> {
     let Some(vm) = vm_at_risk(session, consent, name).await? else {
         return Ok(());
     };
-    match may_run(&vm) {
-        true => consent.ask_final(&format!("{name} is running. Stop it at once and delete it")),
-        false => consent.ask_final(&format!("Delete VM {name}")),
+    match (may_run(&vm), has_undo(session, purge).await?) {
+        (true, true) => consent.ask(&format!(
+            "{name} is running. Stop it at once and move it to the trash?"
+        )),
+        (true, false) => consent.ask_final(&format!("{name} is running. Stop it at once and delete it")),
+        (false, true) => Ok(()),
+        (false, false) => consent.ask_final(&format!("Delete VM {name}")),
     }
 }
 
-/// Asks before a volume is deleted with its data.
-pub async fn confirm_volume(session: &Session, consent: Consent, name: &str) -> Result<()> {
-    if !consent.is_needed() {
+/// Asks before a volume is deleted with its data for good.
+pub async fn confirm_volume(session: &Session, consent: Consent, name: &str, purge: bool) -> Result<()> {
+    if !consent.is_needed() || has_undo(session, purge).await? {
         return Ok(());
     }
     let volumes = session.client.volumes().await?;
@@ -46,9 +60,9 @@ pub async fn confirm_volume(session: &Session, consent: Consent, name: &str) -> 
     consent.ask_final(&format!("Delete volume {name} with its data"))
 }
 
-/// Asks before a snapshot is restored in place.
+/// Asks before a snapshot is restored in place in a cluster without a trash.
 pub async fn confirm_restore(session: &Session, consent: Consent, name: &str, snapshot: &str) -> Result<()> {
-    if vm_at_risk(session, consent, name).await?.is_none() {
+    if vm_at_risk(session, consent, name).await?.is_none() || has_undo(session, false).await? {
         return Ok(());
     }
     consent.ask_final(&format!(

@@ -29,6 +29,7 @@ pub mod quota;
 mod silence;
 pub mod token;
 pub mod top;
+pub mod trash;
 pub mod user;
 pub mod vm;
 pub mod volume;

@@ -8,7 +8,7 @@ use drover_views::{VolumeState, VolumeView};
 
 use super::operation::follow::{Started, with_wait_hint};
 use super::operation::legacy::Job;
-use super::{Session, deletion, pool, pool_scan, volume_export, volume_move};
+use super::{Session, deletion, pool, pool_scan, trash, volume_export, volume_move};
 use crate::client::RetryPolicy;
 use crate::confirm::Consent;
 use crate::failure::{CliError, Exit, Result, exit_for};
@@ -59,17 +59,20 @@ pub enum VolumeCommand {
     List,
     /// Save a volume of a stopped VM, or of a snapshot, as a qcow2 file
     Export(volume_export::ExportArgs),
-    /// Delete a volume and its data, unless a VM uses it or a snapshot needs it; an NBD export keeps its data
+    /// Move a volume to the trash, unless a VM uses it or a snapshot needs it; an NBD export keeps its data
     #[command(alias = "rm")]
     Delete {
         /// Name of the volume
         volume: String,
-        /// Keep the volume's file in the pool
+        /// Keep the volume's file in the pool for good, outside the trash
         #[arg(long, alias = "keep-content")]
         keep_data: bool,
         /// Whether to prompt
         #[command(flatten)]
         consent: Consent,
+        /// Skip the trash, and also delete the data that restores have replaced; this cannot be undone
+        #[arg(long, conflicts_with = "keep_data")]
+        purge: bool,
     },
 }
 
@@ -149,12 +152,18 @@ pub async fn run(session: &Session, command: VolumeCommand) -> Result<()> {
         VolumeCommand::Delete {
             volume,
             keep_data,
+            purge,
             consent,
         } => {
             if !keep_data {
-                deletion::confirm_volume(session, consent, &volume).await?;
+                deletion::confirm_volume(session, consent, &volume, purge).await?;
             }
-            let view = delete(session, &volume, !keep_data).await?;
+            let data = match (keep_data, purge) {
+                (true, _) => Data::Kept,
+                (false, true) => Data::Purged,
+                (false, false) => Data::Trashed,
+            };
+            let view = delete(session, &volume, data).await?;
             let VolumeView { name, pool, .. } = &view;
             let sentence = match keep_data {
                 _ if view.export.is_some() => {
@@ -170,7 +179,10 @@ pub async fn run(session: &Session, command: VolumeCommand) -> Result<()> {
                     "{name} deleted; its data stays in pool {pool}: {}",
                     kept_data(session, &view).await
                 ),
-                false => format!("{name} deleted; a host with pool {pool} removes its data"),
+                false => match &view.trash_entry {
+                    Some(id) => format!("{name} deleted{}", trash::undo_hint(id)),
+                    None => format!("{name} deleted; a host with pool {pool} removes its data"),
+                },
             };
             session.out.done(&view, &sentence)
         }
@@ -225,7 +237,7 @@ async fn create(session: &Session, args: CreateVolumeArgs) -> Result<()> {
     let mut view = VolumeView::from(session.client.ask::<rpc::CreateVolume>(request).await?);
     if (view.image.clone(), view.export.is_some()) != source {
         // It is empty, and nobody has it.
-        delete(session, &view.name, false).await?;
+        delete(session, &view.name, Data::Kept).await?;
         let message = "the controllers are too old for such volumes; upgrade them";
         return Err(CliError::with_code(Exit::Refused, Code::ProtocolVersion, message));
     }
@@ -288,12 +300,24 @@ fn resize_status(view: &VolumeView, size_bytes: u64) -> WaitStatus {
     WaitStatus::Failed(CliError::new(exit, code, message))
 }
 
-/// Deletes a volume, with or without its data.
-pub async fn delete(session: &Session, name: &str, remove_content: bool) -> Result<VolumeView> {
+/// The fate of a deleted volume's data.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Data {
+    /// It stays in the pool for good.
+    Kept,
+    /// It goes to the trash, if the cluster has one.
+    Trashed,
+    /// A host removes it.
+    Purged,
+}
+
+/// Deletes a volume.
+pub async fn delete(session: &Session, name: &str, data: Data) -> Result<VolumeView> {
     let request = v1::DeleteVolumeRequest {
         request_id: String::new(),
         name: name.to_owned(),
-        remove_content,
+        remove_content: data != Data::Kept,
+        purge: data == Data::Purged,
     };
     Ok(session.client.ask::<rpc::DeleteVolume>(request).await?.into())
 }

@@ -58,6 +58,12 @@ impl Detailed for ClusterView {
         if self.settings.team_images {
             fields.push(("team images", "on".to_owned()));
         }
+        if self
+            .feature_level
+            .is_some_and(|level| level.current >= drover_proto::trash::FEATURE_LEVEL)
+        {
+            fields.push(("trash", self.settings.trash_retention()));
+        }
         if self.settings.fence_after_ms != 0 {
             fields.push(("fence after", format!("{} ms", self.settings.fence_after_ms)));
         }

@@ -21,6 +21,7 @@ pub mod problem;
 pub mod publication;
 mod quota;
 mod snapshot;
+mod trash;
 mod upgrade;
 mod vm;
 mod volume;

@@ -73,6 +73,7 @@ pub struct State {
     pub nic_changes: Vec<v1::SetNicRequest>,
     /// Volumes.
     pub volumes: Vec<v1::Volume>,
+    pub trash: Vec<v1::TrashEntry>,
     /// What each listing in turn finds of the newest volume, which is made of an image: its progress and reason. Then it is filled.
     pub fills: Vec<v1::Volume>,
     /// Volumes that were deleted without their content.
@@ -435,6 +436,14 @@ fn answer<T>(mut state: MutexGuard<'_, State>, value: T) -> Answer<T> {
         return Err(Status::unavailable("the connection broke"));
     }
     Ok(Response::new(value))
+}
+
+fn trash_change(entries: Vec<v1::TrashEntry>) -> v1::TrashChange {
+    v1::TrashChange {
+        entry_count: u32::try_from(entries.len()).unwrap(),
+        entries,
+        ..Default::default()
+    }
 }
 
 fn no_snapshot(name: &str) -> Status {
@@ -1588,8 +1597,40 @@ impl Controller for Service {
         if !request.remove_content {
             state.kept.push(request.name);
         }
-        let volume = state.volumes.remove(at);
+        let mut volume = state.volumes.remove(at);
+        if state.feature_level >= 5 && request.remove_content && !request.purge {
+            volume.trash_entry = drover_proto::trash::entry_id(&volume.name, state.trash.len() as u64 + 1);
+            state.trash.push(v1::TrashEntry {
+                id: volume.trash_entry.clone(),
+                kind: v1::TrashKind::Volume.into(),
+                ..Default::default()
+            });
+        }
         answer(state, volume)
+    }
+
+    async fn list_trash(&self, _: Request<v1::ListTrashRequest>) -> Answer<v1::ListTrashResponse> {
+        let entries = self.enter("list_trash", "")?.trash.clone();
+        Ok(Response::new(v1::ListTrashResponse { entries }))
+    }
+
+    async fn restore_from_trash(
+        &self,
+        request: Request<v1::RestoreFromTrashRequest>,
+    ) -> Answer<v1::TrashChange> {
+        let request = request.into_inner();
+        let mut state = self.enter("restore_from_trash", &request.request_id)?;
+        let Some(mut entry) = state.trash.pop_if(|entry| entry.id == request.name) else {
+            return Err(ApiError::new(Code::TrashEntryNotFound, "not found in the trash").into());
+        };
+        entry.name = request.new_name;
+        answer(state, trash_change(vec![entry]))
+    }
+
+    async fn empty_trash(&self, request: Request<v1::EmptyTrashRequest>) -> Answer<v1::TrashChange> {
+        let mut state = self.enter("empty_trash", &request.get_ref().request_id)?;
+        let entries = std::mem::take(&mut state.trash);
+        answer(state, trash_change(entries))
     }
 
     async fn create_snapshot(&self, request: Request<v1::CreateSnapshotRequest>) -> Answer<v1::Snapshot> {

@@ -46,6 +46,7 @@ mod snapshot;
 mod support;
 mod terminal;
 mod top;
+mod trash;
 mod unreachable;
 mod unused_data;
 mod vm;

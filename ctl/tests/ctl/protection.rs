@@ -52,6 +52,7 @@ fn a_declined_prompt_changes_nothing() {
         "user delete ada",
         "token revoke t1",
         "controller remove c3",
+        "trash empty",
     ] {
         let ended = on_terminal(fake.ctl(line), "");
         let is_declined = ended.stderr.contains("[y/N]") && ended.stderr.contains("[confirmation]");
@@ -60,6 +61,27 @@ fn a_declined_prompt_changes_nothing() {
     // Only changes have a request ID.
     let calls = fake.state().calls.clone();
     assert!(calls.iter().all(|(_, id)| id.is_empty()), "{calls:?}");
+}
+
+#[test]
+fn with_a_trash_only_running_vms_and_purges_get_a_prompt() {
+    for (line, prompts) in [
+        ("vm delete idle", false),
+        ("volume delete data", false),
+        ("vm delete db", true),
+        ("vm delete idle --purge", true),
+        ("volume delete data --purge", true),
+    ] {
+        let fake = cluster();
+        fake.state().feature_level = drover_proto::trash::FEATURE_LEVEL;
+        let ended = on_terminal(fake.ctl(line), "n");
+        assert_eq!(ended.stderr.contains("[y/N]"), prompts, "{line}: {ended:?}");
+        assert_eq!(ended.code == Some(0), !prompts, "{line}: {ended:?}");
+        assert_eq!(
+            ended.stderr.contains("cannot be undone"),
+            line.ends_with("--purge")
+        );
+    }
 }
 
 #[test]

@@ -241,8 +241,20 @@ pub struct SettingsView {
     pub fence_after_ms: u64,
     /// Whether teams may use, and so read, images that are not published to them.
     pub team_images: bool,
+    /// Time for which deleted VMs and volumes, and replaced disks, stay in the trash, in milliseconds; 0: there is no trash.
+    pub trash_retention_ms: u64,
     /// Migration policy of the cluster, without the fields that have their defaults.
     pub migration_policy: MigrationPolicyView,
+}
+
+impl SettingsView {
+    /// The retention time of the trash, for people.
+    pub fn trash_retention(&self) -> String {
+        match self.trash_retention_ms {
+            0 => "off".to_owned(),
+            ms => crate::units::millis(ms),
+        }
+    }
 }
 
 impl From<v1::Cluster> for ClusterView {
@@ -271,6 +283,7 @@ impl From<v1::Cluster> for ClusterView {
                 start_delay_ms: settings.start_delay_ms,
                 fence_after_ms: settings.fence_after_ms,
                 team_images: settings.team_images,
+                trash_retention_ms: drover_proto::trash::retention_ms(&settings, cluster.feature_level),
                 migration_policy,
             },
             policy: PolicyView {

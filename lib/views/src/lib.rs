@@ -46,6 +46,7 @@ mod revocation;
 mod side_effect;
 mod snapshot;
 mod text;
+mod trash;
 pub mod units;
 mod upgrade;
 mod vm;
@@ -124,6 +125,7 @@ pub use revocation::RevocationView;
 pub use side_effect::{SideEffectKind, SideEffectView};
 pub use snapshot::{BytesView, Consistency, FreezePolicy, SnapshotPhase, SnapshotView, SnapshotVolumeView};
 pub use text::prefixed;
+pub use trash::{TrashChangeView, TrashEntryView, TrashKind};
 pub use upgrade::{UpgradeOutcome, UpgradeView, VmmView};
 pub use vm::{
     CloudView, DiskView, LeftBehindView, MemoryView, NicView, PlacementView, Priority, RestartPolicy,

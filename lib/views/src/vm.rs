@@ -83,6 +83,8 @@ pub struct VmView {
     /// Objects that remain after the deletion of the VM; null except in the answer to a deletion, and until all
     /// controllers support UUIDs.
     pub left_behind: Option<LeftBehindView>,
+    /// ID of the VM's entry in the trash; null except in the answer to a deletion that has created one.
+    pub trash_entry: Option<String>,
     /// Whether a restart that a user requested waits for the current run to end.
     pub restarting: bool,
     /// Time of creation, in Unix milliseconds.
@@ -541,6 +543,7 @@ impl From<v1::Vm> for VmView {
             guest: None,
             deleting: vm.deleting,
             left_behind: vm.left_behind.map(LeftBehindView::from),
+            trash_entry: some(vm.trash_entry),
             restarting: vm.restarting,
             created_ms: vm.created_ms,
             started_ms: some(vm.started_ms),

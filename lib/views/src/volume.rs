@@ -184,6 +184,8 @@ pub struct VolumeView {
     pub kept_for: Vec<String>,
     /// Whether backups of VMs leave the volume out.
     pub backup_excluded: bool,
+    /// ID of the volume's entry in the trash; null except in the answer to a deletion that has created one.
+    pub trash_entry: Option<String>,
     /// Time of creation, in Unix milliseconds.
     pub created_ms: u64,
 }
@@ -243,6 +245,8 @@ impl From<v1::Volume> for VolumeView {
             shown_name: _,
             variables_of: _,
             protected,
+            origin_uuid: _,
+            trash_entry,
             kept_for,
             backup_excluded,
             operation,
@@ -284,6 +288,7 @@ impl From<v1::Volume> for VolumeView {
             protected,
             kept_for,
             backup_excluded,
+            trash_entry: some(trash_entry),
             created_ms,
         }
     }

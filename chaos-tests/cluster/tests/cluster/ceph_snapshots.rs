@@ -212,6 +212,7 @@ fn the_fifth_restore_in_a_row_flattens_the_volume() {
         stop(&cluster);
         cluster.client.restore_vm(VM, name, "").unwrap();
         await_continued(&cluster, VM);
+        cluster.client.empty_trash().unwrap();
         cluster.client.delete_snapshot(VM, name).unwrap();
     }
     await_some("the ancestors to be removed", || {
@@ -454,6 +455,7 @@ fn a_snapshot_outlives_its_volume_despite_the_trash_and_an_interrupted_rename() 
             stop(&cluster);
             cluster.client.restore_vm(VM, name, "").unwrap();
             await_continued(&cluster, VM);
+            cluster.client.empty_trash().unwrap();
             assert_ne!(image_of(&ceph, "data"), image);
         }
     }

@@ -203,6 +203,8 @@ fn goes_back_and_runs_beside_itself(cluster: &Cluster) {
         console.reports.len()
     );
     let mut console = restored_console(cluster, VM, before);
+    assert!(replaced.exists(), "the replaced data is not in the trash");
+    cluster.client.empty_trash().expect("the trash is emptied");
     drover_chaos_cluster::await_some("what was replaced to be removed", || match replaced.exists() {
         false => Ok(()),
         true => Err(format!("{} is there", replaced.display())),

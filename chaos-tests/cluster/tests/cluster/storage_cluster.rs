@@ -319,9 +319,10 @@ impl StorageCluster {
         pools.flat_map(|pool| files_in(&self.folder(&pool))).collect()
     }
 
-    /// Waits until all operations have ended, and each file in the pools belongs to a volume or a snapshot.
+    /// Empties the trash, and waits until all operations have ended and each file in the pools belongs to a volume or a snapshot.
     pub(super) fn await_no_leftovers(&self) {
         await_some("all operations to end without leftovers", || {
+            self.client.empty_trash().map_err(|fault| fault.to_string())?;
             let active = self.operations(true).map_err(|fault| fault.to_string())?;
             let leftovers = self.leftovers().map_err(|fault| fault.to_string())?;
             match active.is_empty() && leftovers.is_empty() {

@@ -118,6 +118,11 @@ fn lifecycle(layout: Layout) {
     delete_and_adopt(&cluster, "system", "found");
     assert!(cluster.content("found") == system, "adopted other data");
     cluster.create_vm("heir", &["found"]);
+    let written = cluster.run_once("heir", written);
+
+    cluster.run("vm delete heir");
+    cluster.run("volume delete found");
+    cluster.run("trash restore heir");
     cluster.run_once("heir", written);
 
     cluster.run("vm delete heir");

@@ -185,6 +185,17 @@ pub fn note_temporary(object: Object, name: String) {
     with(|memory| memory.log.temporaries.insert(object, name));
 }
 
+/// A host is about to remove data.
+pub fn check_removal(removal: &drover_proto::v1::Removal) {
+    let (volume, content_id) = (&removal.volume, removal.content_id);
+    if cluster().look(|state| Some(state.is_in_trash(volume, content_id))) == Some(true) {
+        violation(
+            "no-write-lost",
+            format!("{volume}.{content_id} is removed, although it is in the trash"),
+        );
+    }
+}
+
 /// The BMC of `host` is about to cut its power.
 pub fn check_switch_off(host: &str) {
     with(|memory| memory.outages.check_switch_off(host));

@@ -165,7 +165,10 @@ impl Memory {
             self.log.event = event.seq;
             note!("{} {}: {}", event.kind, event.subject, event.message);
             self.check_cause_of(event, state);
-            if event.kind == "volume.deleted" && event.message.contains("with its content") {
+            let loses_data = ["with its content", "in the trash"]
+                .iter()
+                .any(|how| event.message.contains(how));
+            if event.kind == "volume.deleted" && loses_data {
                 let name = event.subject.strip_prefix("volume/");
                 self.log.deleted_volumes.extend(name.map(str::to_owned));
             }

@@ -351,6 +351,7 @@ impl Storage for Folders {
     }
 
     async fn remove(&self, removal: &Removal) -> Result<(), ApiError> {
+        crate::checks::check_removal(removal);
         delay().await;
         self.real.remove(removal).await
     }

@@ -38,6 +38,7 @@ async fn delete_and_adopt() -> Option<()> {
         request_id: new_request_id(),
         name: volume.name.clone(),
         remove_content: false,
+        purge: false,
     });
     client::call("DeleteVolume", &delete, ATTEMPTS).await.ok()?;
     let scan = Request::new(v1::ScanPoolRequest {

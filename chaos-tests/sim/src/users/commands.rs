@@ -1,7 +1,7 @@
 //! The commands that users send by themselves, one entry for each method of the service `Controller`.
 
 use drover_proto::v1::{self, DrainPhase, NetworkKind, RestartPolicy, Role, SnapshotPhase, VmState};
-use drover_state::access::{list_tokens, list_users, new_secret};
+use drover_state::access::{Permissions, list_tokens, list_users, new_secret};
 use drover_state::{drain_phase, occupies};
 
 use super::choices::{
@@ -109,6 +109,10 @@ fn user(of: &Choices<'_>) -> Option<String> {
     random::pick(&list_users(of.0)).map(|user| user.name.clone())
 }
 
+fn trash_entry(of: &Choices<'_>) -> Option<v1::TrashEntry> {
+    random::pick(&of.0.list_trash(&Permissions::of_certificate())).cloned()
+}
+
 /// All commands.
 #[rustfmt::skip]
 pub const COMMANDS: &[Command] = &[
@@ -120,7 +124,7 @@ pub const COMMANDS: &[Command] = &[
     command!("RestartVm", 5, |of| let force = chance(40);
         RestartVmRequest { name: of.vm(|vm| vm.desired_running)?, force: force, force_after_ms: if force { 0 } else { one_of([0, 2_000, 8_000]) } }),
     command!("SendNmi", 1, |of| SendNmiRequest { name: of.running_vm()? }),
-    command!("DeleteVm", 4, |of| DeleteVmRequest { name: of.vm(|_| true)? }),
+    command!("DeleteVm", 4, |of| DeleteVmRequest { name: of.vm(|_| true)?, purge: chance(25) }),
     command!("RenameVm", 3, |of| RenameVmRequest { name: of.vm(|vm| !occupies(vm))?, new_name: of.new_vm_name()? }),
     command!("SetVmAvailability", 12, |of| let spec = of.spec(|_| true)?;
         SetVmAvailabilityRequest { vm: spec.name.clone(), restart: other_policy(spec.restart()), priority: one_of([0, 1, 3]) }),
@@ -187,7 +191,13 @@ pub const COMMANDS: &[Command] = &[
     command!("RenameVolume", 2, |of| RenameVolumeRequest { name: of.idle_volume()?.name, new_name: of.new_volume_name()? }),
     command!("SetVolumeProtection", 1, |of| let volume = of.volume(|volume| volume.protected).or_else(|| of.volume(|_| true))?;
         SetVolumeProtectionRequest { protected: !volume.protected, name: volume.name }),
-    command!("DeleteVolume", 1, |of| DeleteVolumeRequest { name: of.free_volume()?.name, remove_content: chance(70) }),
+    command!("DeleteVolume", 2, |of| let remove_content = chance(75);
+        DeleteVolumeRequest { name: of.free_volume()?.name, remove_content: remove_content, purge: remove_content && chance(30) }),
+    command!("RestoreFromTrash", 6, |of| let entry = trash_entry(of)?;
+        let new_name = if entry.kind() == v1::TrashKind::Vm { of.new_vm_name() } else { of.new_volume_name() };
+        RestoreFromTrashRequest { name: if chance(70) { entry.id } else { entry.name }, new_name: sometimes(30, new_name.unwrap_or_default()) }),
+    command!("EmptyTrash", 1, |of| EmptyTrashRequest { name: sometimes(80, trash_entry(of)?.id) }),
+    command!("UpdateSettings", 1, |_| UpdateSettingsRequest { trash_retention_ms: Some(one_of([0, 5_000, 30_000, 3_600_000])) }),
     // No simulated host reaches the Ceph of these pools, so they stay empty.
     command!("AddPool", 1, |_| AddPoolRequest { name: name("ceph", 2), conf: "/ceph.conf".to_owned(), rbd_pool: "vms".to_owned(), keyring: "/keyring".to_owned() }),
     command!("RemovePool", 1, |_| RemovePoolRequest { name: name("ceph", 2) }),

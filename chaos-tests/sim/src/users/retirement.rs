@@ -211,6 +211,7 @@ async fn relax(host: &str, obstacle: &str) {
                 request_id,
                 name: volume.name,
                 remove_content: true,
+                purge: false,
             })
             .await;
         }

@@ -187,7 +187,13 @@ mod tests {
             Kind::CreateVm(CreateVm { spec, start: false })
         };
         apply(&mut state, create("team=db"));
-        apply(&mut state, Kind::DeleteVm(DeleteVm { name: "vm1".into() }));
+        apply(
+            &mut state,
+            Kind::DeleteVm(DeleteVm {
+                name: "vm1".into(),
+                purge: false,
+            }),
+        );
         apply(&mut state, create("team=web"));
         let role = RoleBinding {
             role: Role::Viewer.into(),

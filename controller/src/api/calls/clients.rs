@@ -8,8 +8,8 @@ use drover_proto::rpc::{self, Rpc};
 use drover_proto::v1::command::Kind;
 use drover_proto::v1::controller_server::Controller;
 use drover_proto::v1::{
-    self, AttachDisk, AttachNic, CreateSnapshot, DeleteNetwork, DeleteSnapshot, DeleteVm, DeleteVolume,
-    DetachDisk, DetachNic, RequestPostCopy, RestoreVm, SetVmMemory, ShutdownVm, StartVm, StopVm,
+    self, AttachDisk, AttachNic, CreateSnapshot, DeleteNetwork, DeleteSnapshot, DetachDisk, DetachNic,
+    RequestPostCopy, RestoreVm, SetVmMemory, ShutdownVm, StartVm, StopVm,
 };
 use tonic::{Request, Streaming};
 
@@ -28,7 +28,7 @@ use crate::api::cluster::{
 };
 use crate::api::guests::{connect, console, forecast, guest_agent, migrations, screen, snapshots, vms};
 use crate::api::operations;
-use crate::api::storage::{exports, images, pool_scan, volume_export, volumes};
+use crate::api::storage::{exports, images, pool_scan, trash, volume_export, volumes};
 
 /// A unary method and its handler.
 trait Handled: Rpc {
@@ -107,6 +107,7 @@ handlers! {
     CreateVolume => requiring(|asked| of_new_volume(asked.volume.as_ref())).slow(exports::PROBE_TIMEOUT).call(volumes::create);
     ScanPool => slow(pool_scan::HOSTS_TIMEOUT).call(pool_scan::scan);
     AdoptVolume => slow(pool_scan::HOSTS_TIMEOUT).call(pool_scan::adopt);
+    ListTrash => read_by(trash::list);
     ListSnapshots => read_by(snapshots::list);
     GetSnapshot => read(snapshots::get);
     ListNetworks => read_by(networks::list);
@@ -194,7 +195,7 @@ handlers! {
     ShutdownVm => change(|v1::ShutdownVmRequest { request_id: _, name, force_after_ms }| {
         Kind::ShutdownVm(ShutdownVm { name, force_after_ms })
     });
-    DeleteVm => change(|asked| Kind::DeleteVm(DeleteVm { name: asked.name }));
+    DeleteVm => call(trash::delete_vm);
     SetVmMemory => change(|asked| Kind::SetVmMemory(SetVmMemory { vm: asked.vm, memory_mib: asked.memory_mib }));
     AttachDisk => change(|asked| {
         // Only the cluster sets this field.
@@ -205,9 +206,7 @@ handlers! {
     DetachDisk => change(|asked| Kind::DetachDisk(DetachDisk { vm: asked.vm, volume: asked.volume }));
     DetachNic => change(|asked| Kind::DetachNic(DetachNic { vm: asked.vm, nic: asked.nic }));
     ResizeVolume => slow(volumes::GROWTH_WAIT).call(volumes::resize);
-    DeleteVolume => change(|v1::DeleteVolumeRequest { request_id: _, name, remove_content }| {
-        Kind::DeleteVolume(DeleteVolume { name, remove_content })
-    });
+    DeleteVolume => call(trash::delete_volume);
     CreateSnapshot => change(|asked| Kind::CreateSnapshot(CreateSnapshot { vm: asked.vm, name: asked.name, disks_only: asked.disks_only, freeze: asked.freeze }));
     DeleteSnapshot => change(|asked| Kind::DeleteSnapshot(DeleteSnapshot { vm: asked.vm, name: asked.name }));
     RestoreVm => change_if(Some(admission::restore), |asked| {

@@ -11,7 +11,7 @@ use drover_proto::v1::command::Kind;
 use drover_proto::v1::{
     BackupPolicy, BackupStore, CephDaemon, CephPool, Cluster, CommandResponse, DeletedSilences,
     FirewallPolicy, Host, Migration, Network, NotifyTargetStatus, OperationRecord, Publication, Quota,
-    Silence, Snapshot, Token, User, Vm, Volume,
+    Silence, Snapshot, Token, TrashChange, User, Vm, Volume,
 };
 use drover_proto::{ApiError, Code};
 use drover_state::State;
@@ -52,6 +52,7 @@ macro_rules! changed_objects {
 
 changed_objects! {
     CephPool ceph_pool, Host host, Network network, Quota quota, Snapshot snapshot, Token token, User user, Vm vm,
+    TrashChange trash_change,
     Volume volume, BackupPolicy backup_policy, BackupStore backup_store, CephDaemon ceph_daemon,
     Publication publication, NotifyTargetStatus notify_target, Silence silence, DeletedSilences deleted_silences,
 }

@@ -5,6 +5,7 @@
 //! | `volumes` | volumes |
 //! | `volume_export` | streams a volume's content as a qcow2 file |
 //! | `pool_scan` | scans pools, and adopts volumes from them |
+//! | `trash` | deletes VMs and volumes, and lists the trash |
 //! | `downloads` | CDs from URLs |
 //! | `exports` | probes NBD exports for new volumes |
 //! | `images` | imports and deletes images on the hosts |
@@ -13,5 +14,6 @@ pub(super) mod downloads;
 pub(super) mod exports;
 pub(super) mod images;
 pub(super) mod pool_scan;
+pub(super) mod trash;
 pub(super) mod volume_export;
 pub(super) mod volumes;

@@ -39,6 +39,7 @@ pub(crate) use scope::{cancel_scope, own_clone_scope};
 pub(crate) use secrets::id_of;
 pub use secrets::{HASH_BYTES, check_secret, hash_secret, new_secret, parse_token, token_text};
 pub use sign_on::{name_of_new_user, subject_of};
+pub(crate) use targets::holders as volume_holders;
 pub use targets::{Target, not_found};
 pub(crate) use teams::{team_has_network, team_labels};
 pub use tokens::{TokenOwner, check_join_token, check_token, recheck_token, valid_join_token};

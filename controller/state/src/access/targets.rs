@@ -156,7 +156,7 @@ pub(super) fn network<'a>(state: &'a State, field: &str, name: &str) -> Target<'
 }
 
 /// The labels of each VM whose disk on the volume satisfies `counts`; the volume's `kept_for` if no VM uses it.
-pub(super) fn holders<'a>(state: &'a State, name: &str, counts: fn(&VmDisk) -> bool) -> Vec<&'a [String]> {
+pub(crate) fn holders<'a>(state: &'a State, name: &str, counts: fn(&VmDisk) -> bool) -> Vec<&'a [String]> {
     let mut vms = state.vms_with_volume(name).peekable();
     if vms.peek().is_none() {
         let kept_for = state.volume(name).map(|volume| volume.kept_for.as_slice());

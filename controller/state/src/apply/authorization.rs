@@ -113,6 +113,8 @@ fn check_role(
         Kind::RenameVolume(request) => check!(RenameVolume, request),
         Kind::SetVolumeProtection(request) => check!(SetVolumeProtection, request),
         Kind::RenameVm(request) => check!(RenameVm, request),
+        Kind::RestoreFromTrash(request) => check!(RestoreFromTrash, request),
+        Kind::EmptyTrash(request) => check!(EmptyTrash, request),
         Kind::CreateSnapshot(of) => check!(CreateSnapshot { vm: of.vm }),
         Kind::DeleteSnapshot(of) => check!(DeleteSnapshot {
             vm: of.vm,

@@ -13,7 +13,7 @@ use std::collections::BTreeSet;
 
 use drover_proto::boot::Firmware;
 use drover_proto::text::Text;
-use drover_proto::v1::{BootMode, Host, Reason, Vm, VmDisk, VmSpec, VmState, Volume};
+use drover_proto::v1::{BootMode, Host, Reason, TrashKind, Vm, VmDisk, VmSpec, VmState, Volume};
 use drover_proto::{ApiError, Code, slots, text};
 
 use super::Tx;
@@ -296,7 +296,7 @@ impl Tx<'_> {
     }
 
     /// Deletes the UEFI variables volume of the replaced specification `old`, unless a VM still uses the volume.
-    pub(super) fn delete_variables(&mut self, old: &VmSpec) {
+    pub(super) fn delete_variables(&mut self, old: &VmSpec, purges: bool) {
         let unused = |name: &&str| self.state.find_user(name, "", |_| true).is_none();
         let name = old.variables_volume().filter(unused);
         let Some(name) = name else { return };
@@ -307,11 +307,15 @@ impl Tx<'_> {
         let Some(volume) = self.state.volumes.remove(name) else {
             return;
         };
-        self.remove_content(&volume, volume.content_id);
-        let message = format!(
-            "{} was deleted with its content, the UEFI variables of {}",
-            volume.name, old.name
-        );
+        let volume = Volume {
+            kept_for: old.labels.clone(),
+            ..volume
+        };
+        let how = match self.release_volume(TrashKind::Variables, &volume, purges) {
+            Some(id) => format!("is in the trash as {id}"),
+            None => "was deleted with its content".to_owned(),
+        };
+        let message = format!("{} {how}, the UEFI variables of {}", volume.name, old.name);
         self.event("volume.deleted", format!("volume/{}", volume.name), message);
     }
 

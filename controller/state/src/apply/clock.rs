@@ -178,6 +178,9 @@ impl State {
                 *time_ms = time_ms.saturating_add(to_ms).saturating_sub(from_ms).max(1);
             }
         });
+        self.trash.update_all(|entry| {
+            entry.deleted_ms = entry.deleted_ms.saturating_add(to_ms).saturating_sub(from_ms);
+        });
         self.clock.set_back_ms = self
             .clock
             .set_back_ms

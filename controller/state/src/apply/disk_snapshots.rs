@@ -59,7 +59,10 @@ impl Tx<'_> {
             self.vm_event("vm.restore_failed", &name, message);
             // A start that waits for the restore must not boot the old content. Neither command is refused for a known VM.
             let _ = match is_clone {
-                true => self.delete_vm(&DeleteVm { name: name.clone() }),
+                true => self.delete_vm(&DeleteVm {
+                    name: name.clone(),
+                    purge: true,
+                }),
                 false => self.stop(&name),
             };
             if self.state.vm(&name).is_some() {

@@ -13,6 +13,7 @@ use crate::state::index::By;
 use crate::storage::host_data::{Item, items_on};
 use crate::storage::local_pools::{dropped_by, named_pools, offers_forgotten_pool, pools_lost_with};
 use crate::storage::snapshots::files_id;
+use crate::storage::trash_space;
 
 /// `Host.dropped_pools` after the host has registered with `spec`.
 pub(super) fn dropped_pools(state: &State, spec: &HostSpec) -> Vec<String> {
@@ -29,6 +30,7 @@ pub(super) fn dropped_pools(state: &State, spec: &HostSpec) -> Vec<String> {
         !state.volumes.tagged(By::Pool, pool).is_empty()
             || !state.snapshots.tagged(By::Pool, pool).is_empty()
             || !state.removals.tagged((), pool).is_empty()
+            || trash_space::has_entries(state, pool)
     };
     let known = state.host(&spec.name);
     let is_on_ceph = |pool: &str| known.is_some_and(|known| offers_forgotten_pool(state, known, pool));

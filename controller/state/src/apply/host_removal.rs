@@ -131,6 +131,9 @@ impl Tx<'_> {
                 None => {}
             }
         }
+        for pool in &pools {
+            self.give_up_trash_in(pool, &format!("its host {host} was removed"));
+        }
         self.state.removals.retain(|_, pool| !pools.contains(pool));
     }
 

@@ -28,10 +28,10 @@ fn must_keep(state: &State, volume: &Volume, promised: &[String]) -> bool {
 }
 
 impl Tx<'_> {
-    /// Orders the removal of the content that a restore replaces, or keeps it.
+    /// Moves the content that a restore replaces to the trash, or keeps it for good.
     pub(super) fn release_replaced_content(&mut self, old: &Volume, promised: &[String]) {
         if !must_keep(self.state, old, promised) {
-            return self.remove_content(old, old.content_id);
+            return self.trash_replaced_content(old);
         }
         let (name, pool) = (&old.name, &old.pool);
         let data = DataName::of_content(old.stored_as(), old.content_id);
@@ -61,7 +61,7 @@ impl Tx<'_> {
     pub(super) fn release_replaced_variables(&mut self, old: &VmSpec, promised: &[String]) {
         let variables = old.variables_volume().and_then(|name| self.state.volume(name));
         if variables.is_some_and(|volume| !must_keep(self.state, volume, promised)) {
-            self.delete_variables(old);
+            self.delete_variables(old, false);
         }
     }
 

@@ -30,7 +30,7 @@ impl Tx<'_> {
         let name = name.to_owned();
         // Ignore the result: deleting or stopping fails only for an unknown VM.
         let _ = match restore.map(|restore| restore.clone) {
-            Some(true) => self.delete_vm(&DeleteVm { name }),
+            Some(true) => self.delete_vm(&DeleteVm { name, purge: true }),
             Some(false) => self.stop_vm(&StopVm { name }),
             None => return,
         };
@@ -71,7 +71,7 @@ impl Tx<'_> {
     }
 
     /// Sets the reason of a stopped VM to a message that lists its lost volumes.
-    fn explain_lost_volumes(&mut self, name: &str) {
+    pub(super) fn explain_lost_volumes(&mut self, name: &str) {
         let vm = self.vm_mut(name);
         if vm.state() == VmState::Stopped {
             let why = check_no_lost_volumes(vm).err().map(|fault| fault.to_reason());

@@ -6,7 +6,7 @@
 //! `quarantine`, `vms`, `restarts`, `crashes`, `changes`, `boot`, `availability`, `devices`, `memory`, `volumes`, `volume_moves`, `networks`,
 //! `snapshots`, `restores`, `migrations`, `recovery`, `adoption`, `pools`, `pool_reports`, `conflicts`, `vm_uuids`, `access`, `join_tokens`,
 //! `autostart`, `cluster_shutdown`, `failed_starts`, `settings`, `revocations`, `operations`, `renames`,
-//! `volume_adoption`, `witnesses`, `firewall`, `backups`, `ceph`, `notify_targets`, `silences`; `authorization` checks the caller,
+//! `volume_adoption`, `trash`, `witnesses`, `firewall`, `backups`, `ceph`, `notify_targets`, `silences`; `authorization` checks the caller,
 //! `quotas` rolls back a command that exceeds a quota, `side_effects` records what else a command has changed,
 //! and `audit` writes the audit log.
 
@@ -89,6 +89,7 @@ mod snapshot_moves;
 mod snapshots;
 mod stray_runs;
 mod templates;
+mod trash;
 mod unreachable;
 mod unresponsive;
 mod vm_moves;
@@ -178,6 +179,7 @@ fn apply_all(state: &mut State, command: &Command) -> (CommandResponse, Vec<Effe
         state.networks.end_command();
         state.snapshots.end_command();
         state.removals.end_command();
+        state.trash.end_command();
         state.operations.end_command();
         state.backups.tasks.end_command();
     }

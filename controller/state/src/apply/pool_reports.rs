@@ -2,7 +2,8 @@
 //! snapshot or deleted after the backup. Only records change; nothing is removed from a pool.
 //!
 //! A volume keeps the content that its record names as long as that file exists: another file may be the copy for a
-//! snapshot restore that never began. A newer file in another pool may be the copy of a move that was never committed, so
+//! snapshot restore that never began. But if the cluster has a trash and the volume has had a writer since the backup, the
+//! recorded file is more likely to be in the trash, and the newest file is used. A newer file in another pool may be the copy of a move that was never committed, so
 //! it is used only if it has had a later writer, or if the recorded file is gone. The UUID beside a file tells a volume that has
 //! moved from one that was created again.
 
@@ -40,13 +41,17 @@ fn created_ms(file: &PoolFile) -> Option<u64> {
 
 /// The folder's files created after the backup, the most likely current file first: the file of the newest volume, or
 /// else of the earliest snapshot restore, because a later restore would have removed that file when it began.
-fn newer_files<'a>(found: &'a PoolVolume, backup: &RestoredBackup) -> Vec<&'a PoolFile> {
+/// With a trash, it is the latest restore instead, because the earlier files stay.
+fn newer_files<'a>(state: &State, found: &'a PoolVolume, backup: &RestoredBackup) -> Vec<&'a PoolFile> {
     let is_newer = |file: &&PoolFile| match created_ms(file) {
         Some(created_ms) => created_ms > backup.made_ms,
         None => file.content_id >= backup.first_restore,
     };
     let mut files: Vec<&PoolFile> = found.files.iter().filter(is_newer).filter(is_valid).collect();
     files.sort_by_key(|file| (std::cmp::Reverse(created_ms(file)), file.content_id));
+    if state.trash_retention_ms() > 0 {
+        files.sort_by_key(|file| std::cmp::Reverse(file.content_id));
+    }
     files
 }
 
@@ -176,7 +181,7 @@ impl State {
         let backup = self.restored_backup.as_ref()?;
         let in_recovery = self.recovery.is_some();
         let generation = Some(found.writer_generation).filter(|generation| *generation <= EPOCH_MAX)?;
-        let newer = newer_files(found, backup);
+        let newer = newer_files(self, found, backup);
         let of_file = |file: &PoolFile, before: &Volume| self.volume_of_file(found, file, before);
         let Some(known) = self.stored_volume(&found.name) else {
             // After the recovery, an unknown file may belong to a volume that a user deleted with `--keep-data`.
@@ -220,8 +225,14 @@ impl State {
                 .then(|| Finding::Changed(Box::new(volume)));
         }
         // A volume deleted with `--keep-data` leaves its file next to the file of a new volume of the same name.
-        let is_successor =
-            |file: &&PoolFile| created_ms(file).is_some() && file.content_id > known.content_id;
+        // The trash does the same with the file that a snapshot's restore has replaced.
+        let is_successor = |file: &&PoolFile| match created_ms(file) {
+            Some(_) => file.content_id > known.content_id,
+            None => {
+                self.trash_retention_ms() > 0
+                    && (known.content_id >= CREATION_IDS_MIN || file.content_id > known.content_id)
+            }
+        };
         let has_successor = newer.first().is_some_and(is_successor) && generation > known.writer_generation;
         let mut files = found.files.iter().filter(is_valid).filter(|_| !has_successor);
         if let Some(file) = files.find(|file| file.content_id == known.content_id) {
@@ -300,7 +311,7 @@ impl Tx<'_> {
         let before = self.state.volumes.insert(name.clone(), volume);
         self.state.removals.remove(&(found.name.clone(), content));
         let backup = self.state.restored_backup.unwrap_or_default();
-        let other = newer_files(found, &backup)
+        let other = newer_files(self.state, found, &backup)
             .into_iter()
             .find(|file| file.content_id != content);
         let is_own = |before: &Volume| {

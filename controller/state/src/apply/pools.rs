@@ -8,6 +8,7 @@ use super::{Applied, Tx, applied};
 use crate::fields::{self, invalid, quoted};
 use crate::hosts::has_pool;
 use crate::limits::CEPH_POOLS_MAX;
+use crate::state::trash::{TrashBy, id_of};
 use crate::storage::ceph::has_managed_settings;
 
 /// Longest path of a file, bytes.
@@ -154,9 +155,17 @@ impl Tx<'_> {
                 "the data of deleted volumes or snapshots is still being removed from pool {name}; try again later"
             ));
         }
+        let trashed: Vec<String> = self.state.trash.find(TrashBy::Pool, name).map(id_of).collect();
+        if is_offered && !trashed.is_empty() {
+            return in_use(format!(
+                "pool {name} contains entries of the trash ({}); delete them with `ctl trash empty ID`",
+                fields::listed(&trashed)
+            ));
+        }
         if is_offered {
             self.check_no_flags_need(name)?;
         }
+        self.give_up_trash_in(name, "its pool was removed");
         let left = self.state.removals.iter().filter(|(_, pool)| *pool == name);
         let left: Vec<String> = left
             .map(|((volume, content), _)| format!("{volume}.{content}"))

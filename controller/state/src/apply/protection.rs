@@ -85,7 +85,7 @@ fn check_volume(volume: &Volume, action: &str) -> Result<(), ApiError> {
 }
 
 /// Checks the volume, and the VM that writes to it.
-fn check_data(state: &State, volume: &Volume, action: &str) -> Result<(), ApiError> {
+pub(super) fn check_data(state: &State, volume: &Volume, action: &str) -> Result<(), ApiError> {
     check_volume(volume, action)?;
     let loss = format!("left without the data of {}", volume.name);
     writers(state, &volume.name).try_for_each(|vm| check_vm(vm, &loss))

@@ -360,6 +360,7 @@ impl Tx<'_> {
         self.assign_uuids();
         self.publish_images_in_use(former_level);
         self.end_restored_operations();
+        self.forget_restored_trash();
         self.end_restored_backup_tasks();
         self.end_restored_ceph_removals();
         self.withdraw_restored_clearance();

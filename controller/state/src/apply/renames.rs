@@ -219,8 +219,29 @@ impl Tx<'_> {
             return Err(ApiError::new(Code::VolumeExists, message).field("new_name"));
         }
         check_at_rest(self.state, &volume)?;
-        let created_ms = volume.created_ms;
-        let is_this = |then: &Volume| then.name == old && then.created_ms == created_ms;
+        self.check_snapshots_can_follow(&volume, new)?;
+        let users = self.state.vms_with_volume(old);
+        for vm in users.map(|vm| spec_of(vm).name.clone()).collect::<Vec<String>>() {
+            let disks = &mut self.vm_mut(&vm).spec.get_or_insert_default().disks;
+            for disk in disks.iter_mut().filter(|disk| disk.volume == old) {
+                rename_disk(disk, new);
+            }
+        }
+        self.rename_in_snapshots(&volume, new);
+        set_name(&mut volume, new);
+        self.state.volumes.remove(old);
+        self.state.volumes.insert(new.to_owned(), volume.clone());
+        for name in [old, new] {
+            let message = format!("{} renamed {old} to {new}", self.caller);
+            self.event("volume.renamed", format!("volume/{name}"), message);
+        }
+        Ok(answer(volume))
+    }
+
+    /// Refuses a new name under which a snapshot could not find the volume.
+    pub(super) fn check_snapshots_can_follow(&self, volume: &Volume, new: &str) -> Result<(), ApiError> {
+        let (old, created_ms) = (&volume.name, volume.created_ms);
+        let is_this = |then: &Volume| is_saved_as(volume, then);
         // Snapshots identify volumes by name and creation time, so the rename must not make two volumes match.
         let would_confuse = |snapshot: &Snapshot| {
             let has_this = snapshot.volumes.iter().any(is_this);
@@ -233,13 +254,12 @@ impl Tx<'_> {
             );
             return Err(ApiError::new(Code::VolumeExists, message).field("new_name"));
         }
-        let users = self.state.vms_with_volume(old);
-        for vm in users.map(|vm| spec_of(vm).name.clone()).collect::<Vec<String>>() {
-            let disks = &mut self.vm_mut(&vm).spec.get_or_insert_default().disks;
-            for disk in disks.iter_mut().filter(|disk| disk.volume == old) {
-                rename_disk(disk, new);
-            }
-        }
+        Ok(())
+    }
+
+    /// Gives the volume its new name in all snapshots.
+    pub(super) fn rename_in_snapshots(&mut self, volume: &Volume, new: &str) {
+        let is_this = |then: &Volume| is_saved_as(volume, then);
         let snapshots = self.state.snapshots.iter();
         let snapshots = snapshots.filter(|(_, snapshot)| snapshot.volumes.iter().any(is_this));
         for number in snapshots.map(|(number, _)| *number).collect::<Vec<u64>>() {
@@ -252,15 +272,12 @@ impl Tx<'_> {
                 }
             }
         }
-        set_name(&mut volume, new);
-        self.state.volumes.remove(old);
-        self.state.volumes.insert(new.to_owned(), volume.clone());
-        for name in [old, new] {
-            let message = format!("{} renamed {old} to {new}", self.caller);
-            self.event("volume.renamed", format!("volume/{name}"), message);
-        }
-        Ok(answer(volume))
     }
+}
+
+/// Whether a snapshot's record `then` describes this volume.
+fn is_saved_as(volume: &Volume, then: &Volume) -> bool {
+    then.name == volume.name && then.created_ms == volume.created_ms
 }
 
 fn set_name(volume: &mut Volume, name: &str) {

@@ -205,7 +205,7 @@ impl Tx<'_> {
         Ok(self.vm_response(name, true))
     }
 
-    /// Switches the VM's volumes to the restored contents, and schedules the removal of the old contents.
+    /// Switches the VM's volumes to the restored contents, and moves the old contents to the trash.
     pub(super) fn commit_restore(&mut self, name: &str) {
         let run = self.vm_mut(name).clone();
         let number = run.restore.as_ref().map_or(0, |restore| restore.number);
@@ -220,7 +220,7 @@ impl Tx<'_> {
             if let Some(before) = self.state.volumes.insert(disk.volume.clone(), volume)
                 && before.content_id != number
             {
-                self.remove_content(&before, before.content_id);
+                self.trash_replaced_content(&before);
             }
         }
         let notes = self.cancel_earlier_backups(&spec_of(&run).uuid, operation);

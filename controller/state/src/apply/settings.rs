@@ -1,4 +1,4 @@
-//! Changes of the lease, the witnesses, the timed fence, the start delay, the migration policy and teams' access to disk images.
+//! Changes of the lease, the witnesses, the timed fence, the start delay, the trash, the migration policy and teams' access to disk images.
 //!
 //! A longer lease applies at once, to grants and to the time after which a host is declared down. A shorter lease applies to
 //! grants first, because VMMs may still hold longer ones:
@@ -9,6 +9,7 @@
 //!
 //! This covers grants. The lease that keepers extend changes with each host's terms: see [`crate::terms`].
 
+use drover_proto::trash::RETENTION_DAYS_MAX;
 use drover_proto::v1::{
     EndLeaseChange, HostState, LeaseChange, Settings, UpdateSettingsRequest, WitnessMode,
 };
@@ -59,6 +60,14 @@ impl Tx<'_> {
         if let Some(delay_ms) = asked.start_delay_ms {
             check_range("start_delay_ms", delay_ms, 0..=START_DELAY_MS_MAX)?;
             settings.start_delay_ms = delay_ms;
+        }
+        if let Some(retention_ms) = asked.trash_retention_ms {
+            check_range(
+                "trash_retention_ms",
+                retention_ms,
+                0..=RETENTION_DAYS_MAX * 86_400_000,
+            )?;
+            settings.trash_retention_ms = Some(retention_ms);
         }
         if let Some(is_open) = asked.team_images {
             let level = self.state.feature_level;
@@ -114,9 +123,15 @@ impl Tx<'_> {
             0 => "; unreachable hosts are no longer fenced automatically".to_owned(),
             after_ms => format!("; unreachable hosts are fenced after {after_ms} ms"),
         };
+        let trash = match settings.trash_retention_ms {
+            Some(ms) if Some(ms) != self.state.settings.trash_retention_ms => {
+                format!("; the trash keeps its entries for {ms} ms")
+            }
+            _ => String::new(),
+        };
         self.state.settings = settings;
         let message = format!(
-            "{} changed the settings: lease {} ms, drift margin {} ms, start delay {} ms; migration policy: {}{images}{fence}",
+            "{} changed the settings: lease {} ms, drift margin {} ms, start delay {} ms; migration policy: {}{images}{fence}{trash}",
             self.caller,
             settings.lease_ms,
             settings.drift_margin_ms,

@@ -105,8 +105,10 @@ impl Tx<'_> {
             ),
             with_code(&why)
         ];
-        (snapshot.moving, snapshot.move_failure) = (None, Some(why));
+        (snapshot.moving, snapshot.move_failure) = (None, Some(why.clone()));
+        let from = snapshot.pool.clone();
         self.order_removal(copy);
+        self.yield_trash_to_drain(&from, &moving.pool, &why);
         self.snapshot_event("move_failed", number, message);
     }
 

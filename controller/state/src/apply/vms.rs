@@ -177,9 +177,10 @@ impl Tx<'_> {
         Ok(self.vm_response(name, true))
     }
 
-    pub(super) fn delete_vm(&mut self, DeleteVm { name }: &DeleteVm) -> Applied {
+    pub(super) fn delete_vm(&mut self, DeleteVm { name, purge }: &DeleteVm) -> Applied {
         let left = left_behind(self.state, self.known_vm("name", name)?);
         self.keep_volumes_of_deleted(name);
+        let entry = self.trash_vm(name, *purge);
         let was_deleting = std::mem::replace(&mut self.vm_mut(name).deleting, true);
         let mut response = self.vm_response(name, true);
         if !was_deleting {
@@ -198,6 +199,7 @@ impl Tx<'_> {
             shown.set_state(VmState::Stopped);
         }
         shown.left_behind = left;
+        shown.trash_entry = entry.unwrap_or_default();
         Ok(response)
     }
 
@@ -595,10 +597,11 @@ impl Tx<'_> {
         self.vm_event("vm.deleted", name, message);
         self.keep_labels_in_operations(&vm);
         self.keep_backups_of_deleted(&vm);
+        let is_in_trash = self.complete_trashed_vm(&vm);
         self.state.vms.remove(name);
         self.remove_forwards_to(name);
         self.take_publication("vm", name);
-        self.delete_variables(spec_of(&vm));
+        self.delete_variables(spec_of(&vm), !is_in_trash);
         self.retire(name, epoch_of(&vm).max(vm.epoch_floor));
         self.forget_in_drains(name);
     }

@@ -190,6 +190,7 @@ impl Tx<'_> {
             return CommandResponse::default();
         };
         self.remove_content(&target, target.content_id);
+        self.yield_trash_to_drain(&volume.pool, &target.pool, &why);
         if super::own_copies::is_unfinished(&volume) {
             self.delete_own_copy(name);
             return CommandResponse::default();

@@ -4,8 +4,8 @@ use std::collections::BTreeMap;
 
 use drover_proto::text::Text;
 use drover_proto::v1::{
-    CommandResponse, CreateVolume, DeleteVolume, ReportVolumeRequest, SetVolumeBackupRequest, VmDisk, VmSpec,
-    Volume, VolumeUpdate,
+    CommandResponse, CreateVolume, DeleteVolume, ReportVolumeRequest, SetVolumeBackupRequest, TrashKind,
+    VmDisk, VmSpec, Volume, VolumeUpdate,
 };
 use drover_proto::{ApiError, Code, text};
 
@@ -190,16 +190,29 @@ impl Tx<'_> {
         check_volume_unused(self.state, name)?;
         let volume = self.known_volume(name)?.clone();
         check_free(Intent::ReleaseVolume, "name", &volume)?;
+        if delete.purge && !delete.remove_content {
+            let message = "purge deletes the data, and cannot be combined with keeping it".to_owned();
+            return Err(invalid("purge", message));
+        }
         self.state.volumes.remove(name);
         // Always remove the data of an unfinished import, because it is unusable.
         let removes = !volume.is_on_export() && (delete.remove_content || volume.importing);
-        if removes {
-            self.remove_content(&volume, volume.content_id);
+        let mut entry = None;
+        match removes {
+            true => entry = self.release_volume(TrashKind::Volume, &volume, delete.purge || volume.importing),
+            false => self.settle_replaced_data(&volume, false),
         }
-        let how = if removes { ", with its content" } else { "" };
+        let how = match &entry {
+            Some(id) => format!("; it is in the trash as {id}"),
+            None if removes => ", with its content".to_owned(),
+            None => String::new(),
+        };
         let message = format!("{} deleted {name}{how}", self.caller);
         self.event("volume.deleted", format!("volume/{name}"), message);
-        Ok(answer(volume))
+        Ok(answer(Volume {
+            trash_entry: entry.unwrap_or_default(),
+            ..volume
+        }))
     }
 
     /// Applies a host's report on the result of a volume's import, move or resize.

@@ -74,6 +74,8 @@ pub(crate) fn touched(before: &State, after: &mut State) -> BTreeSet<Topic> {
         backup_tasks,
         backup_records: after.backups.records.take_changes(&before.backups.records),
     };
+    // No host reads the trash, and its task runs periodically.
+    after.trash.take_changes(&before.trash);
     after.index_migrations(before, &changes.vms, &changes.migrations);
     let common = |state: &State| {
         (

@@ -102,8 +102,9 @@ fn needs<'a>(state: &'a State, command: &'a K) -> Vec<Need<'a>> {
         | K::PruneVmBackups(_) | K::ProtectVmBackup(_)
         // The handlers of these commands refuse an object that is in use.
         | K::DeleteNetwork(_) | K::RemoveBackupStore(_) | K::BeginOperation(_) | K::RestoreCluster(_)
+        | K::RestoreFromTrash(_)
         // No operation undoes these changes.
-        | K::Publish(_)
+        | K::Publish(_) | K::EmptyTrash(_) | K::TrimTrash(_)
         | K::ReleaseHost(_) | K::CordonHost(_) | K::UncordonHost(_) | K::RestoreHost(_) | K::SetHostLabels(_)
         | K::SetPolicy(_) | K::AddController(_) | K::ForgetController(_) | K::EndRecovery(_) | K::SetAuthority(_)
         | K::RevokeCertificates(_) | K::RevokeController(_) | K::SetHostBmc(_) | K::SetHostBandwidth(_)

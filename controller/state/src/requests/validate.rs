@@ -500,6 +500,7 @@ pub(crate) fn settings(settings: Option<&Settings>) -> Result<Settings, ApiError
         allow_plaintext: given.allow_plaintext,
         start_delay_ms: 0,
         team_images: false,
+        trash_retention_ms: None,
         fence_after_ms: 0,
         migration_policy: None,
     };

@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use drover_proto::side_effects::{AUDIENCES_MAX, SUBJECTS_MAX};
 use drover_proto::text::Text;
+use drover_proto::trash::entry_number;
 use drover_proto::v1::{ArgumentKind, SideEffect, SideEffectAudience, SideEffectKind};
 
 use super::Change;
@@ -92,6 +93,10 @@ fn owner_labels<'a>(state: &'a State, subject: &str) -> Vec<&'a str> {
             named
                 .map(|snapshot| labels_of_snapshot(state, snapshot))
                 .collect()
+        }
+        ["trash", id] => {
+            let entry = entry_number(id).and_then(|number| state.trash.get(&number));
+            entry.map(|entry| state.trash_owners(entry)).unwrap_or_default()
         }
         ["backups", vm] => {
             let uuids = state.backed_up_uuids(vm);

@@ -9,13 +9,16 @@ mod runs;
 use std::collections::BTreeSet;
 
 use drover_proto::v1::command::Kind;
-use drover_proto::v1::{DataName, SideEffectKind, Snapshot, SnapshotPhase, Vm, VmDisk, Volume};
+use drover_proto::v1::{
+    DataName, SideEffectKind, Snapshot, SnapshotPhase, StoredTrashEntry, Vm, VmDisk, Volume,
+};
 
 use super::{Change, Found, vm_subject};
 use crate::fields::listed;
 use crate::operations::table::is_client_driven;
 use crate::state::dependents::snapshot_reads;
 use crate::state::index::By;
+use crate::state::trash::{id_of, trashed_spec};
 use crate::state::{State, spec_of, specs_of};
 use crate::storage::volumes::{has_content, is_out_of_reach};
 use crate::vms::left_behind::{is_temporary, left_behind};
@@ -24,6 +27,7 @@ use crate::vms::left_behind::{is_temporary, left_behind};
 #[derive(Default)]
 struct Data {
     deleted: Vec<String>,
+    trashed: Vec<String>,
     abandoned: Vec<String>,
     overwritten: Vec<String>,
     unrestorable: Vec<String>,
@@ -59,7 +63,8 @@ pub(super) fn find(change: Change<'_>, found: &mut Found) {
         }
     }
     data.note_backup_restores(change);
-    data.report(found);
+    data.report(change, found);
+    find_given_up_trash(change, found);
     find_unerased(change, found);
     find_ceph_loss(change, found);
     backups::find(change, found);
@@ -122,9 +127,11 @@ impl Data {
         if new.is_some_and(has_same_data) || is_named(change, &old.name) {
             return;
         }
-        let is_removed = after
-            .removals
-            .contains_key(&(old.stored_as().to_owned(), old.content_id));
+        let is_in_trash = after.is_in_trash(old.stored_as(), old.content_id);
+        let is_removed = is_in_trash
+            || after
+                .removals
+                .contains_key(&(old.stored_as().to_owned(), old.content_id));
         if new.is_none() && !is_removed && removes_host(change) {
             return self.abandoned.push(subject);
         }
@@ -136,6 +143,7 @@ impl Data {
             return;
         }
         match new {
+            None if is_in_trash => self.trashed.push(subject),
             None => self.deleted.push(subject),
             Some(_) if is_removed => self.overwritten.push(subject),
             Some(_) => self.replaced.push(old.clone()),
@@ -179,6 +187,8 @@ impl Data {
             let is_doomed = begins_restore && disk.uefi_variables && !is_out_of_reach(change.after, volume);
             if !is_doomed {
                 self.detached.push(volume_subject(&volume.name));
+            } else if has_content(volume) && change.after.trash_retention_ms() > 0 {
+                self.trashed.push(volume_subject(&volume.name));
             } else if has_content(volume) {
                 self.deleted.push(volume_subject(&volume.name));
             }
@@ -207,8 +217,18 @@ impl Data {
             .variables_volume()
             .and_then(|name| before.volume(name));
         let variables = variables.filter(|volume| has_content(volume));
-        self.deleted
-            .extend(variables.map(|volume| volume_subject(&volume.name)));
+        let is_this =
+            |entry: &StoredTrashEntry| trashed_spec(entry).is_some_and(|spec| spec.uuid == spec_of(vm).uuid);
+        let mut changed = after
+            .trash
+            .changed_keys()
+            .filter_map(|number| after.trash.get(number));
+        let list = if changed.any(is_this) {
+            &mut self.trashed
+        } else {
+            &mut self.deleted
+        };
+        list.extend(variables.map(|volume| volume_subject(&volume.name)));
         let left = left_behind(before, vm).unwrap_or_default();
         let volumes = left.volumes.iter().filter_map(|name| unused_volume(after, name));
         self.left
@@ -237,9 +257,10 @@ impl Data {
         }
     }
 
-    fn report(self, found: &mut Found) {
+    fn report(self, change: Change<'_>, found: &mut Found) {
         use SideEffectKind::{DataDeleted, DataKept};
         found.add(DataDeleted, self.deleted, "This data is deleted too.");
+        found.add(DataDeleted, self.trashed, "This data goes to the trash.");
         found.add(
             DataDeleted,
             self.abandoned,
@@ -248,7 +269,10 @@ impl Data {
         found.add(
             DataDeleted,
             self.overwritten,
-            "The restore replaces the data of these volumes.",
+            match change.after.trash_retention_ms() {
+                0 => "The restore replaces the data of these volumes.",
+                _ => "The restore replaces the data of these volumes. Their previous data goes to the trash.",
+            },
         );
         found.add(
             DataDeleted,
@@ -285,6 +309,33 @@ impl Data {
         let message = format!("The VM's {what} stay, and take up space until you delete them.");
         found.add(DataKept, self.left, message);
     }
+}
+
+/// Finds the entries that leave the trash although the command does not name them.
+fn find_given_up_trash(change: Change<'_>, found: &mut Found) {
+    let Change { before, after, .. } = change;
+    if matches!(
+        change.command,
+        Some(Kind::EmptyTrash(_) | Kind::RestoreFromTrash(_))
+    ) {
+        return;
+    }
+    let gone = after
+        .trash
+        .changed_keys()
+        .filter(|number| !after.trash.contains_key(*number));
+    let entries = gone.filter_map(|number| before.trash.get(number));
+    let message = match change.command {
+        Some(Kind::RemoveHost(_) | Kind::RemovePool(_)) => {
+            "These entries leave the trash with their pool. Their data is not erased, so erase it before you reuse the storage."
+        }
+        _ => "These entries are deleted from the trash.",
+    };
+    found.add(
+        SideEffectKind::DataDeleted,
+        entries.map(|entry| format!("trash/{}", id_of(entry))),
+        message,
+    );
 }
 
 /// Finds the data that was to be removed, or that a restore has kept, in a pool that leaves the cluster.

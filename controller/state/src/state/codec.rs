@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use drover_proto::firewall::POLICIES_MAX;
 use drover_proto::v1::{
     CephCluster, ClusterClock, Lineage, Policy, Removal, RequestRecord, Revocations, StateSnapshot,
-    StoredBackups, StoredCeph, StoredNotices, StoredOperation, VmRef,
+    StoredBackups, StoredCeph, StoredNotices, StoredOperation, StoredTrashEntry, VmRef,
 };
 use prost::Message;
 
@@ -17,7 +17,8 @@ use crate::limits::{
     CONTROLLERS_AWAITED_MAX, EVENTS_MAX, HOSTS_MAX, JOIN_TOKENS_MAX, NETWORKS_MAX, NOTIFY_TARGETS_MAX,
     OPERATION_STEPS_MAX, OPERATIONS_ACTIVE_MAX, OPERATIONS_ENDED_MAX, PUBLICATIONS_MAX, QUOTAS_MAX,
     REMOVALS_MAX, REMOVED_HOSTS_MAX, REQUESTS_MAX, RETIRED_MAX, REVOCATIONS_MAX, REVOKED_CONTROLLERS_MAX,
-    SILENCES_MAX, SNAPSHOT_BYTES_MAX, SNAPSHOTS_MAX, TOKENS_MAX, USERS_MAX, VMS_MAX, VOLUMES_MAX,
+    SILENCES_MAX, SNAPSHOT_BYTES_MAX, SNAPSHOTS_MAX, TOKENS_MAX, TRASH_BYTES_MAX, TRASH_ENTRY_BYTES_MIN,
+    USERS_MAX, VMS_MAX, VOLUMES_MAX,
 };
 use crate::operations::kinds::{action_named, kind_named};
 use crate::state::backups::Backups;
@@ -83,6 +84,8 @@ impl State {
             snapshots: self.snapshots.values().cloned().collect(),
             next_snapshot: self.next_snapshot,
             removals: removals.collect(),
+            trash: self.trash.values().cloned().collect(),
+            last_trash_entry: self.last_trash_entry,
             feature_level: self.feature_level,
             // Omit the default, like versions that had no policy.
             policy: Some(self.policy).filter(|policy| *policy != Policy::default()),
@@ -203,6 +206,8 @@ impl State {
             })?),
             snapshots: Table::from_iter(snapshots),
             removals: removals_of(snapshot.removals)?,
+            trash: trash_of(snapshot.trash, snapshot.last_trash_entry)?,
+            last_trash_entry: snapshot.last_trash_entry,
             next_snapshot,
             migrations: Table::from_iter(migrations),
             spare_migrations: SpareMigrations::default(),
@@ -413,6 +418,20 @@ fn backups_of(stored: StoredBackups) -> Result<Backups, DecodeError> {
         records: Table::from_iter(records),
         tasks: Table::from_iter(tasks),
     })
+}
+
+fn trash_of(list: Vec<StoredTrashEntry>, last: u64) -> Result<Table<u64, StoredTrashEntry>, DecodeError> {
+    let key = |entry: &StoredTrashEntry| {
+        let has_vm = (entry.vm.iter().flat_map(|trashed| &trashed.vm)).any(|vm| vm.spec.is_some());
+        (entry.number <= last && has_vm != entry.volume.is_some()).then_some(entry.number)
+    };
+    keyed(
+        list,
+        TRASH_BYTES_MAX / TRASH_ENTRY_BYTES_MIN,
+        "trash entries",
+        key,
+    )
+    .map(Table::from_iter)
 }
 
 fn removals_of(list: Vec<Removal>) -> Result<Removals, DecodeError> {

@@ -13,6 +13,7 @@ mod queries;
 pub(crate) mod references;
 mod rows;
 pub(crate) mod stored_response;
+pub(crate) mod trash;
 pub(crate) mod view_cache;
 
 pub use index::Usage;
@@ -31,8 +32,8 @@ use drover_proto::v1::{
     AuditRecord, Authority, AwaitedController, BmcLogin, CephPool, ClusterClock, ClusterShutdown, Event,
     Host, HostState, JoinToken, LeaseChange, Lineage, MassLoss, Migration, MigrationPhase, Network, Policy,
     Publication, Quota, Recovery, RemovedHost, Restore, RestoredBackup, Revocations, Settings, Silence,
-    Snapshot, StoredCeph, StoredNotifyTarget, StoredOperation, Token, User, Vm, Volume, WitnessChoice,
-    WitnessRef,
+    Snapshot, StoredCeph, StoredNotifyTarget, StoredOperation, StoredTrashEntry, Token, User, Vm, Volume,
+    WitnessChoice, WitnessRef,
 };
 use rpds::QueueSync;
 
@@ -60,6 +61,8 @@ pub struct State {
     pub(crate) firewall_policies: CopyOnWrite<firewall_policies::FirewallPolicies>,
     pub(crate) snapshots: Table<u64, Snapshot>,
     pub(crate) removals: Removals,
+    pub(crate) trash: Table<u64, StoredTrashEntry>,
+    pub(crate) last_trash_entry: u64,
     pub(crate) migrations: Table<u64, Migration>,
     pub(crate) spare_migrations: SpareMigrations,
     pub(crate) operations: Table<u64, StoredOperation>,
@@ -174,6 +177,8 @@ impl Default for State {
             firewall_policies: CopyOnWrite::default(),
             snapshots: Table::default(),
             removals: Removals::default(),
+            trash: Table::default(),
+            last_trash_entry: 0,
             migrations: Table::default(),
             spare_migrations: SpareMigrations::default(),
             operations: Table::default(),
@@ -474,6 +479,7 @@ pub fn default_settings() -> Settings {
         allow_plaintext: false,
         start_delay_ms: 0,
         team_images: false,
+        trash_retention_ms: None,
         fence_after_ms: 0,
         migration_policy: None,
     }

@@ -16,6 +16,8 @@
 //! | snapshot → network, image, unchanged read-only volume | refused | |
 //! | snapshot → any other volume | stays; a clone needs no writable one | by creation time; restore refused |
 //! | removal, leader's import progress → volume | stays | by content id |
+//! | trash entry → volume, network, image, host | stays; a restore checks it again | volumes by UUID; others by name, with the caller's access |
+//! | trash entry → its pool | removed with the pool's only host; refused while hosts offer a pool on Ceph | |
 //! | move → volume | refused; a move of UEFI variables ends | by content id |
 //! | move of a VM → VM, target host | stays; the operation is cancelled, or the pin does not follow | by UUID |
 //! | move → snapshot | the move ends | numbers are never reused |

@@ -17,6 +17,7 @@ pub(crate) mod snapshot_moves;
 pub(crate) mod snapshots;
 pub(crate) mod stored_names;
 pub(crate) mod transfers;
+pub mod trash_space;
 pub(crate) mod variables;
 pub(crate) mod volume_content;
 mod volume_lists;

@@ -23,10 +23,13 @@ use crate::vms::uuid;
 /// Name prefix of the RBD images that any Drover cluster creates.
 const IMAGE_PREFIX: &str = "drover.";
 
-/// Describes the removal, move or restore that uses this non-current content of a volume; `None` if it is unused.
+/// Describes the removal, trash entry, move or restore that uses this non-current content of a volume; `None` if it is unused.
 fn activity(state: &State, stored: &str, content_id: u64) -> Option<&'static str> {
     if state.removals.contains_key(&(stored.to_owned(), content_id)) {
         return Some("removed");
+    }
+    if state.is_in_trash(stored, content_id) {
+        return Some("kept in the trash");
     }
     let volume = state.stored_volume(stored)?;
     if volume
@@ -78,7 +81,7 @@ fn check_file(state: &State, file: &PoolFile) -> Result<(), ApiError> {
     })
 }
 
-/// The differences between the listing of a pool and the volumes. Data that is being written or removed is left out.
+/// The differences between the listing of a pool and the volumes. Data in the trash, or being written or removed, is left out.
 pub fn pool_entries(state: &State, pool: &str, listing: &PoolListing) -> Vec<PoolEntry> {
     let problem =
         |checked: Result<(), ApiError>| checked.err().map(|fault| fault.message).unwrap_or_default();

@@ -13,6 +13,7 @@ use crate::limits::NAME_BYTES_MAX;
 use crate::state::State;
 use crate::state::backups::TaskBy;
 use crate::state::index::By;
+use crate::state::trash::TrashBy;
 use crate::vms::serials::serial_of;
 
 /// `name` if it is free, or else the first free one of `name-2`, `name-3` and so on.
@@ -43,10 +44,14 @@ impl State {
     }
 
     pub(crate) fn free_stored_name(&self, name: &str) -> String {
-        let is_being_filled = |stored: &str| self.backups.count(TaskBy::StoredName, stored) > 0;
-        free_name(name, |stored| {
-            self.stored_volume(stored).is_none() && !is_being_filled(stored)
-        })
+        free_name(name, |stored| self.is_stored_name_free(stored))
+    }
+
+    /// Whether no volume, no restore of a backup and no entry of the trash has this stored name.
+    pub(crate) fn is_stored_name_free(&self, stored: &str) -> bool {
+        self.stored_volume(stored).is_none()
+            && self.backups.count(TaskBy::StoredName, stored) == 0
+            && self.trash.tagged(TrashBy::StoredName, stored).is_empty()
     }
 
     /// Translates the stored volume names in an agent's reported `run` to the cluster's volume names.

@@ -473,6 +473,7 @@ fn volume_records_are_updated_from_pool_reports() {
     old.ok(Kind::DeleteVolume(drover_proto::v1::DeleteVolume {
         name: "kept".into(),
         remove_content: false,
+        purge: false,
     }));
     let backup = old.state.clone();
     old.ok(restore("one", "s1", ""));
@@ -532,6 +533,7 @@ fn recreated_volume_is_not_mistaken_for_the_deleted_volume() {
     old.ok(Kind::DeleteVolume(drover_proto::v1::DeleteVolume {
         name: "db".into(),
         remove_content: false,
+        purge: false,
     }));
     old.ok(create_volume("db", "", 2 * MIB));
     old.ok(create_with_disks("two", &["db"]));

@@ -20,7 +20,7 @@ use crate::operations::{begin_operation, cancel, clone_vm, end_operation, settle
 use crate::recovery::formed_at_level;
 use crate::transfers::move_snapshot;
 use crate::volume_moves::move_to;
-use crate::{ceph_pools, ceph_support, join_tokens, publications, quotas};
+use crate::{ceph_pools, ceph_support, join_tokens, publications, quotas, trash};
 
 /// Commands that only hosts and the leader send.
 pub const INTERNAL: &str = "\
@@ -32,7 +32,8 @@ pub const INTERNAL: &str = "\
     AdvanceMigration CommitHandover FinishMigration ForceOffVm EndSnapshotMove ReportSnapshot BeginRestore
     ReportVolume ExpireOperation RecordImage ReportImageRemoval NoteClusterBackup AdvanceBackupPolicy
     ScheduleBackup StartBackupTask ReportBackupJob EndBackupTask EndDrain FailOverVm PlaceVm GatherVolumes
-    DrainData NoteBackupStore AnnounceBackupProblems NoteCeph AdvanceCephGate RecordNotice RecordDelivery";
+    DrainData NoteBackupStore AnnounceBackupProblems NoteCeph AdvanceCephGate RecordNotice RecordDelivery
+    TrimTrash";
 /// Commands about controllers, certificates, lost hosts and cluster restores, none of which this cluster has.
 pub const ELSEWHERE: &str = "\
     AddController ForgetController SetAuthority RevokeCertificates RevokeController FenceHost ConfirmHostOff
@@ -127,6 +128,10 @@ pub fn cluster() -> Cluster {
         Kind::CreateFirewallPolicy(
             message!(CreateFirewallPolicyRequest, policy: firewall_policy("db", "tier=db")),
         ),
+        create_volume("lost", "", MIB),
+        delete_volume("lost"),
+        create_volume("junk", "", MIB),
+        delete_volume("junk"),
         take_disks("vm1", "old"),
     ] {
         c.ok(kind);
@@ -259,6 +264,8 @@ let found = message!(PoolVolume, pool: "default", name: "found", files: [message
         (Kind::DeleteVmBackup(message!(DeleteVmBackup, asked: message!(DeleteVmBackupRequest, vm: "vm1"), backup: backup)), Succeeds),
         (Kind::AdoptVolume(message!(AdoptVolume, asked: adoption, name: "found", found: found)),
             holds(|state| state.volume("found").is_some())),
+        (trash::undelete("lost", ""), holds(|state| state.volume("lost").is_some())),
+        (trash::empty("junk"), Signals),
         (Kind::ShutdownCluster(message!(ShutdownClusterRequest)), holds(|state| state.shutdown().is_none())),
         (Kind::StartCluster(message!(StartClusterRequest)), Signals),
         (begin_operation("vm-import"), Signals),

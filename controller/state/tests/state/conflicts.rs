@@ -339,6 +339,7 @@ fn configuration(state: &State) -> StateSnapshot {
         all.next_migration,
         all.last_operation,
     ) = Default::default();
+    (all.trash, all.last_trash_entry) = Default::default();
     all.networks.retain(|network| network.name != "net");
     for network in &mut all.networks {
         network.gateway_host.clear();

@@ -139,6 +139,10 @@ fn constants() -> Vec<(&'static str, u64)> {
         ("Silences", SILENCES_MAX as u64),
         ("Duration of a silence", SILENCE_MS_MAX),
         ("Comment of a silence", SILENCE_TEXT_BYTES_MAX as u64),
+        (
+            "Entries of the trash",
+            (TRASH_BYTES_MAX / TRASH_ENTRY_BYTES_MIN) as u64,
+        ),
         ("Events", EVENTS_MAX as u64),
         ("Audit records", AUDIT_MAX as u64),
         ("Ended operations", OPERATIONS_ENDED_MAX as u64),

@@ -84,6 +84,7 @@ fn nbd_volume_has_no_pool_and_its_export_is_unique() {
     c.ok(Kind::DeleteVolume(DeleteVolume {
         name: "data".into(),
         remove_content: true,
+        purge: false,
     }));
     for host in ["host1", "host2", "host3"] {
         assert!(drover_state::desired(&c.state, host).removals.is_empty());

@@ -47,6 +47,7 @@ fn forget(name: &str, remove_content: bool) -> Kind {
     Kind::DeleteVolume(DeleteVolume {
         name: name.into(),
         remove_content,
+        purge: false,
     })
 }
 

@@ -115,6 +115,7 @@ mod step_effects;
 mod team_volumes;
 mod terms;
 mod transfers;
+mod trash;
 mod unreachable;
 mod unresponsive;
 mod upgrade;

@@ -354,6 +354,7 @@ fn resolve(state: &State, step: &Step) -> Kind {
         Step::DeleteVolume(volume, remove_content) => Kind::DeleteVolume(DeleteVolume {
             name: VOLUMES[volume].into(),
             remove_content,
+            purge: false,
         }),
         Step::Filled(host, volume, this, filled) => {
             let content = state

@@ -150,6 +150,7 @@ fn a_team_deletes_only_its_own_volumes_and_only_with_their_data() {
     let keeping_data = Kind::DeleteVolume(DeleteVolume {
         name: "own".into(),
         remove_content: false,
+        purge: false,
     });
     let fault = by_ada(&mut c, &token, keeping_data).unwrap_err();
     assert_eq!(fault.code, Code::Denied);

@@ -113,6 +113,7 @@ fn one_host_removes_a_deleted_volumes_data_unless_it_is_kept() {
     c.ok(Kind::DeleteVolume(DeleteVolume {
         name: "kept".into(),
         remove_content: false,
+        purge: false,
     }));
     assert_eq!(removals(&c, "host1"), []);
     c.ok(create_volume("kept", "", MIB));
@@ -251,6 +252,7 @@ fn failed_import_keeps_its_reason_and_deletion_removes_partial_data() {
     c.ok(Kind::DeleteVolume(DeleteVolume {
         name: "root".into(),
         remove_content: false,
+        purge: false,
     }));
     let removals = desired(&c.state, "host1").removals;
     assert_eq!((removals.len(), removals[0].content_id), (1, made.content_id));

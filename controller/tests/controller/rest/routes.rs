@@ -430,12 +430,38 @@ async fn vms(program: &mut Program, cluster: &Cluster, at: usize) {
         .done("POST /vms/{vm}/rename", &["draft"], json!({"name": "final"}))
         .await;
     assert_eq!(vm["name"], "final");
-    program.read("DELETE /vms/{vm}", &["final"]).await;
+    trash(program, "final").await;
     program.read("DELETE /vms/{vm}", &["web"]).await;
     program
         .read("DELETE /volumes/{volume}?keep_data=true", &["data"])
         .await;
     program.read("DELETE /networks/{network}", &["lan"]).await;
+}
+
+/// Calls the routes for the trash with a stopped VM, which is gone afterwards.
+async fn trash(program: &mut Program, vm: &str) {
+    let deleted = program.read("DELETE /vms/{vm}", &[vm]).await;
+    let id = deleted["trash_entry"].as_str().unwrap();
+    let listed = program.read("GET /trash?consistent=true", &[]).await;
+    assert_eq!(listed["items"].as_array().unwrap().last().unwrap()["id"], id);
+    let restored = program
+        .done("POST /trash/{entry}/restore", &[id], json!({"new_name": "back"}))
+        .await;
+    assert_eq!(restored["entries"][0]["name"], "back");
+    program.read("DELETE /vms/{vm}", &["back"]).await;
+    assert_eq!(
+        program.read("DELETE /trash/{entry}", &["back"]).await["entry_count"],
+        1
+    );
+    let new = json!({"name": vm, "kernel": "probe", "memory_mib": 64});
+    program.done("POST /vms", &[], new).await;
+    let purged = program.read("DELETE /vms/{vm}?purge=true", &[vm]).await;
+    assert!(purged["trash_entry"].is_null());
+    program.read("POST /empty-trash", &[]).await;
+    assert_eq!(
+        program.read("GET /trash?consistent=true", &[]).await["items"],
+        json!([])
+    );
 }
 
 /// Calls the routes for network options. Leaves the stopped VM db1 for [`firewall`].

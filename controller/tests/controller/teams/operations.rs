@@ -171,6 +171,21 @@ impl Tour {
             |team: &str| format!("{team}-data"),
             |team: &str| format!("{team}-snap"),
         );
+        let name = format!("{OTHER}-new");
+        let volume = message!(Volume {
+            name: &name,
+            size_bytes: MIB,
+            kept_for: [format!("team={OTHER}")]
+        });
+        self.teams
+            .admin::<rpc::CreateVolume>(message!(CreateVolumeRequest { volume }))
+            .await;
+        self.teams
+            .admin::<rpc::DeleteVolume>(message!(DeleteVolumeRequest {
+                name,
+                remove_content: true
+            }))
+            .await;
         both_teams! { self, team:
             ResizeVolume ResizeVolumeRequest { name: data(team), size_bytes: 2 * MIB };
             RenameVolume RenameVolumeRequest { name: data(team), new_name: "web-data" } => VolumeExists;
@@ -183,6 +198,9 @@ impl Tour {
                 volume: message!(Volume { name: "web-new", size_bytes: MIB, kept_for: [format!("team={team}")] })
             };
             DeleteVolume DeleteVolumeRequest { name: if team == OTHER { "rival-data" } else { "web-new" }, remove_content: true };
+            RestoreFromTrash RestoreFromTrashRequest { name: format!("{team}-new") };
+            DeleteVolume DeleteVolumeRequest { name: format!("{team}-new"), remove_content: true };
+            EmptyTrash EmptyTrashRequest { name: format!("{team}-new") };
             ExportVolume ExportVolumeRequest { volume: data(team) } => VolumeInUse;
             ExportVolume ExportVolumeRequest { volume: data(team), snapshot: format!("{team}/{}", snap(team)) };
             ExportVolume ExportVolumeRequest { volume: data(team), snapshot: "web/web-snap" };
@@ -322,6 +340,7 @@ impl Tour {
                 ListProblems ListProblemsRequest { allow_stale: stale } => "incomplete: \"\"";
                 ListQuotas ListQuotasRequest { allow_stale: stale } => "team=web";
                 ListPublications ListPublicationsRequest { allow_stale: stale } => "network/lan";
+                ListTrash ListTrashRequest { allow_stale: stale } => "entries: [";
                 ListSnapshots ListSnapshotsRequest { allow_stale: stale } => "web-snap";
                 ListSnapshots ListSnapshotsRequest { allow_stale: stale, vm: OTHER } => "snapshots: []";
                 ListMigrations ListMigrationsRequest { allow_stale: stale } => "m2";

@@ -99,7 +99,13 @@ pub(super) async fn assert_each_command_is_checked_again(teams: &mut Teams) {
         assert_eq!(demoted, needs_role.then_some(Code::Denied), "{name}");
         let needs_no_vm = matches!(
             name,
-            "CreateVm" | "CreateVolume" | "DeleteVolume" | "BeginOperation" | "EndOperation"
+            "CreateVm"
+                | "CreateVolume"
+                | "DeleteVolume"
+                | "RestoreFromTrash"
+                | "EmptyTrash"
+                | "BeginOperation"
+                | "EndOperation"
         );
         if needs_role && !needs_no_vm {
             let vms = one.before.vms().filter(|vm| !vm.deleting);

@@ -32,6 +32,7 @@ import type {
   Silence,
   Snapshot,
   Token,
+  TrashEntry,
   User,
   Vm,
   VmBackupList,
@@ -142,6 +143,8 @@ export const volumesMatching = (search: string): Source<Page<Volume>> =>
 /** Polled every `everyMs`, because the progress of an import or a move emits no events. */
 export const volume = (name: string, everyMs: number): Source<Volume> =>
   one("/volumes/{volume}", { path: { volume: name } }, [`volume/${name}`], everyMs);
+
+export const trash: Source<TrashEntry[]> = list("/trash", {}, ["trash/", "volume/"], 10_000);
 
 export const pools: Source<Pool[]> = list("/pools", {}, ["pool/", "host/", "volume/"], 10_000);
 

@@ -102,6 +102,7 @@ export type Publication = Schemas["PublicationView"];
 export type Choices = Schemas["ChoicesView"];
 export type NotifyTarget = Schemas["NotifyTargetView"];
 export type Silence = Schemas["SilenceView"];
+export type TrashEntry = Schemas["TrashEntryView"];
 export type CreatedToken = Schemas["CreatedTokenView"];
 export type CreatedJoinToken = Schemas["CreatedJoinTokenView"];
 export type AuditRecord = Schemas["AuditView"];

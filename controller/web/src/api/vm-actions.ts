@@ -63,7 +63,8 @@ export const stop: VmAction = {
 export const remove: VmAction = {
   verb: "Delete",
   role: "operator",
-  loses: "The VM is stopped at once, and its settings are lost for good. Its volumes and snapshots stay.",
+  loses:
+    "The VM is stopped at once, and goes to the trash unless that is turned off. Its volumes and snapshots stay.",
   obstacle: (vm) => (vm.deleting ? "The VM is being deleted" : protection(vm)),
   run: act((path) => change("DELETE", "/vms/{vm}", { path }), "is being deleted"),
 };

@@ -20,6 +20,8 @@ export interface TextFieldProps extends Common {
   required?: boolean;
   min?: number;
   max?: number;
+  /** Lets a number have a fraction. */
+  step?: "any";
   maxLength?: number;
   /** Why the value is invalid; unless this is empty, the browser does not submit the form. */
   problem?: string;

@@ -29,6 +29,7 @@ const PAGES = [
   "/storage",
   "/storage/images",
   "/storage/pools",
+  "/storage/trash",
   "/storage/ceph",
   "/backups",
   "/backups/contents",

@@ -20,6 +20,7 @@ import type {
   Session,
   Snapshot,
   Token,
+  TrashEntry,
   User,
   Vm,
   Volume,
@@ -273,6 +274,7 @@ detaching: false,
     deleting: false,
     restarting: false,
     left_behind: null,
+    trash_entry: null,
     created_ms: now - 40 * 86_400_000,
     started_ms: now - 5 * 86_400_000,
     started_because: null,
@@ -373,6 +375,7 @@ export const cluster: Cluster = {
     start_delay_ms: 0,
     fence_after_ms: 0,
     team_images: false,
+    trash_retention_ms: 86_400_000,
     migration_policy: {
       max_downtime_ms: null,
       max_throttle_percent: null,
@@ -660,6 +663,7 @@ export function volume(name: string, changes: Partial<Volume> = {}): Volume {
     read_only: false,
     backup_excluded: false,
     protected: false,
+    trash_entry: null,
     used: true,
     kept_for: [],
     vms: [],
@@ -936,6 +940,24 @@ export function part<T>(all: T[], parameters: URLSearchParams, nameOf: (item: T)
   return { items, next_page: last && from + limit < all.length ? nameOf(last) : null };
 }
 
+export const trashEntries: TrashEntry[] = (
+  [
+    ["db", "vm"],
+    ["db-root", "volume"],
+    ["shop-data", "replaced-disk"],
+  ] as const
+).map(([name, kind], index) => ({
+  id: `${name}@${7 + index}`,
+  kind,
+  name,
+  pool: kind === "vm" ? null : "fast",
+  size_bytes: kind === "vm" ? null : 2 ** 34,
+  labels: [],
+  deleted_by: "user/admin",
+  deleted_ms: now - 3_600_000,
+  expires_ms: now + 23 * 3_600_000,
+}));
+
 /** Mocks the whole REST API. `overrides` replaces responses by path; `recorded` lists the operations. */
 export async function serve(
   tab: Tab,
@@ -1000,6 +1022,7 @@ export async function serve(
     "/backup-policies": list([backupPolicy]),
     "/notify-targets": list([chatTarget]),
     "/silences": list([silence]),
+    "/trash": list(trashEntries),
     "/revocations": list([]),
     "/audit": list(audit),
     ...overrides,

@@ -186,15 +186,18 @@ async fn confirm_overwriting(session: &Session, args: &RestoreArgs) -> Result<()
 async fn fate_of_later_changes(session: &Session, vm: &str) -> Result<String> {
     let mut away = session.client.volumes().await?;
     away.retain(|volume| !volume.unavailable_reason.is_empty() && volume.vms.iter().any(|user| user == vm));
+    let level = session.client.feature_level().await?;
     if away.is_empty() {
-        return Ok("All later changes are lost".to_owned());
+        let has_trash = level >= drover_proto::trash::FEATURE_LEVEL;
+        let undo = has_trash.then_some(", unless you restore the replaced disks from the trash in time");
+        return Ok(format!("All later changes are lost{}", undo.unwrap_or_default()));
     }
     let names: Vec<String> = away
         .iter()
         .map(|volume| format!("{} in pool {}", volume.name, volume.pool))
         .collect();
     let names = names.join(", ");
-    Ok(match session.client.feature_level().await? >= KEPT_DATA_LEVEL {
+    Ok(match level >= KEPT_DATA_LEVEL {
         true => format!(
             "Later changes are lost, except in the volumes that are out of reach ({names}): their data stays for `ctl volume adopt`"
         ),

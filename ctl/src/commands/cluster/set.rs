@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use clap::{ArgGroup, Args, Subcommand, ValueEnum};
+use drover_proto::trash::RETENTION_DAYS_MAX;
 use drover_proto::{Code, feature_hold, rpc, v1};
 use drover_views::ClusterView;
 use drover_views::requests::check_team_images_applied;
@@ -11,19 +12,20 @@ use crate::client::RetryPolicy;
 use crate::commands::Session;
 use crate::commands::migrate::policy::{POLICY_OPTIONS, PolicyChangeArgs};
 use crate::failure::{CliError, Exit, Result};
-use crate::units::{parse_duration, to_ms};
+use crate::units::{parse_duration, parse_up_to_days, to_ms};
 
 /// The range of `--fence-after` that controllers accept, in ms.
 const FENCE_AFTER_MS: std::ops::RangeInclusive<u64> = 10_000..=86_400_000;
 
 /// The options that change a setting, apart from the migration policy.
-const SETTING_OPTIONS: [&str; 6] = [
+const SETTING_OPTIONS: [&str; 7] = [
     "lease",
     "witnesses",
     "witness_hosts",
     "fence_after",
     "start_delay",
     "team_images",
+    "trash_retention",
 ];
 
 /// `ctl cluster set …`
@@ -58,6 +60,10 @@ pub struct SetArgs {
     /// on: teams can use and so read all images; off: only those that are published to them
     #[arg(long, value_enum, hide_possible_values = true, value_name = "MODE")]
     team_images: Option<Switch>,
+    /// Time for which deleted VMs and volumes, and replaced disks, stay in the trash, up to 365d; 0 empties the trash and
+    /// turns it off
+    #[arg(long, value_parser = parse_retention, value_name = "DURATION")]
+    trash_retention: Option<Duration>,
     /// hold: keep the current level, so that an upgrade can be rolled back; auto: raise it when all controllers support
     /// a higher one, which cannot be undone
     #[arg(long, value_enum, hide_possible_values = true, value_name = "MODE", conflicts_with_all = SETTING_OPTIONS, conflicts_with_all = POLICY_OPTIONS)]
@@ -132,6 +138,13 @@ fn parse_delay(text: &str) -> std::result::Result<Duration, String> {
     }
 }
 
+fn parse_retention(text: &str) -> std::result::Result<Duration, String> {
+    match parse_delay(text)? {
+        Duration::ZERO => Ok(Duration::ZERO),
+        _ => parse_up_to_days::<RETENTION_DAYS_MAX>(text),
+    }
+}
+
 fn parse_fence_after(text: &str) -> std::result::Result<Duration, String> {
     match text {
         "off" => Ok(Duration::ZERO),
@@ -149,6 +162,7 @@ pub async fn run(session: &Session, args: &SetArgs) -> Result<()> {
         lease_ms: args.lease.map(to_ms),
         start_delay_ms: args.start_delay.map(to_ms),
         team_images: args.team_images.map(|mode| mode == Switch::On),
+        trash_retention_ms: args.trash_retention.map(to_ms),
         migration_policy: args.migration.change()?.map(v1::MigrationPolicyChange::from),
         fence_after_ms: args.fence_after.map(to_ms),
         witnesses: args.witness_choice(),
@@ -167,7 +181,7 @@ pub async fn run(session: &Session, args: &SetArgs) -> Result<()> {
 }
 
 async fn update_settings(session: &Session, request: v1::UpdateSettingsRequest) -> Result<()> {
-    let team_images = request.team_images;
+    let (team_images, sets_trash) = (request.team_images, request.trash_retention_ms.is_some());
     let (sets_fence, sets_witnesses) = (request.fence_after_ms.is_some(), request.witnesses.is_some());
     let view = ClusterView::from(session.client.ask::<rpc::UpdateSettings>(request).await?);
     check_team_images_applied(team_images, view.settings.team_images)?;
@@ -180,6 +194,9 @@ async fn update_settings(session: &Session, request: v1::UpdateSettingsRequest) 
             true => "; team images: on",
             false => "; team images: off",
         };
+    }
+    if sets_trash {
+        sentence += &format!("; trash retention: {}", view.settings.trash_retention());
     }
     if sets_fence {
         sentence += &match view.settings.fence_after_ms {

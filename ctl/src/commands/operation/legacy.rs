@@ -95,6 +95,7 @@ impl Job<'_> {
                     request_id: String::new(),
                     name: begun.name.clone(),
                     remove_content: true,
+                    purge: true,
                 };
                 client.ask::<rpc::DeleteVolume>(request).await.map(drop)
             }

@@ -190,12 +190,15 @@ pub enum VmCommand {
         /// New name: lower-case letters, digits and '-'
         new_name: String,
     },
-    /// Stop and delete a VM; its volumes and snapshots remain
+    /// Stop a VM and move it to the trash; its volumes and snapshots remain
     #[command(alias = "rm")]
     Delete {
         /// The VM, and how to wait
         #[command(flatten)]
         args: VmActionArgs,
+        /// Skip the trash; this cannot be undone
+        #[arg(long)]
+        purge: bool,
         /// Whether to prompt
         #[command(flatten)]
         consent: Consent,
@@ -312,10 +315,14 @@ pub async fn run(session: &Session, command: VmCommand) -> Result<()> {
             let view = VmView::from(client.ask::<rpc::RenameVm>(request).await?);
             session.out.done(&view, &sentence)
         }
-        VmCommand::Delete { args, consent } => {
-            deletion::confirm_vm(session, consent, &args.vm).await?;
+        VmCommand::Delete { args, purge, consent } => {
+            deletion::confirm_vm(session, consent, &args.vm, purge).await?;
             let name = args.vm.clone();
-            let request = v1::DeleteVmRequest { request_id, name };
+            let request = v1::DeleteVmRequest {
+                request_id,
+                name,
+                purge,
+            };
             let vm = client.ask::<rpc::DeleteVm>(request).await?;
             wait_and_report(session, &args, vm, Goal::Gone).await
         }
@@ -471,16 +478,23 @@ async fn wait_and_report(session: &Session, args: &VmActionArgs, accepted: v1::V
     let accepted = VmView::from(accepted);
     let left = accepted.left_behind.as_ref().filter(|_| !is_reported);
     let left = prefixed("\nleft behind: ", left.and_then(LeftBehindView::line));
+    let undo = accepted
+        .trash_entry
+        .as_deref()
+        .map(super::trash::undo_hint)
+        .unwrap_or_default();
     if args.no_wait {
         let sentence = match accepted.deleting {
-            true => format!("deleting {}{left}", accepted.name),
+            true => format!("deleting {}{undo}{left}", accepted.name),
             false => accepted.sentence(),
         };
         return session.out.done(&accepted, &sentence);
     }
     match await_goal(session, &args.vm, args.timeout, goal).await? {
         Some(view) => session.out.done(&view, &view.sentence()),
-        None => session.out.done(&accepted, &format!("{} deleted{left}", args.vm)),
+        None => session
+            .out
+            .done(&accepted, &format!("{} deleted{undo}{left}", args.vm)),
     }
 }
 

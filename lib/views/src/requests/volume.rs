@@ -71,6 +71,8 @@ impl From<NewVolume> for v1::CreateVolumeRequest {
             stored_name: String::new(),
             shown_name: String::new(),
             variables_of: String::new(),
+            origin_uuid: String::new(),
+            trash_entry: String::new(),
             operation: String::new(),
         };
         Self {

@@ -178,7 +178,7 @@ fn random_command(dice: &mut Dice, state: &State, team: &str) -> Kind {
     match dice.below(20) {
         0 => Kind::StartVm(v1::StartVm { name }),
         1 => Kind::StopVm(v1::StopVm { name }),
-        2 => Kind::DeleteVm(v1::DeleteVm { name }),
+        2 => Kind::DeleteVm(v1::DeleteVm { name, purge: false }),
         3 => Kind::RestartVm(v1::RestartVmRequest {
             name,
             ..v1::RestartVmRequest::default()
@@ -190,6 +190,7 @@ fn random_command(dice: &mut Dice, state: &State, team: &str) -> Kind {
         5 => Kind::DeleteVolume(v1::DeleteVolume {
             name: VOLUMES[0].into(),
             remove_content: true,
+            purge: false,
         }),
         6 => Kind::PlanMigration(plan(&name, dice.pick(&["", host]))),
         7 => Kind::CreateSnapshot(v1::CreateSnapshot {
@@ -409,7 +410,14 @@ fn other_teams_vm_name_stays_redacted_after_the_name_is_reused() {
         |name: &str, team: &str| create(name, team, |spec| spec.disks = vec![disk(VOLUMES[0], false)]);
     propose(&mut state, writer("db", SECRET)).unwrap();
     let earlier = propose(&mut state, writer("web", "own")).unwrap_err();
-    propose(&mut state, Kind::DeleteVm(v1::DeleteVm { name: "db".into() })).unwrap();
+    propose(
+        &mut state,
+        Kind::DeleteVm(v1::DeleteVm {
+            name: "db".into(),
+            purge: false,
+        }),
+    )
+    .unwrap();
     propose(&mut state, writer("db", "own")).unwrap();
     let later = propose(&mut state, writer("web", "own")).unwrap_err();
     assert_eq!(earlier.message, later.message);

@@ -94,7 +94,13 @@ mod tests {
         let (mut unused, began) = (Unused::default(), Instant::now());
         assert!(unused.update(&state, began).is_empty());
         assert_eq!(unused.update(&state, began + GRACE_TIME), [left_over.as_str()]);
-        apply(&mut state, Kind::DeleteVm(DeleteVm { name: "web".into() }));
+        apply(
+            &mut state,
+            Kind::DeleteVm(DeleteVm {
+                name: "web".into(),
+                purge: false,
+            }),
+        );
         assert_eq!(unused.update(&state, began + GRACE_TIME * 2), [left_over]);
         assert!(unused.update(&state, began + GRACE_TIME * 3).contains(&inserted));
     }

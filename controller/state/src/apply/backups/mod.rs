@@ -8,3 +8,5 @@ mod requests;
 mod restores;
 mod settings;
 mod staging;
+
+pub(super) use restores::reassign_addresses;

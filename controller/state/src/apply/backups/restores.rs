@@ -28,7 +28,7 @@ use crate::backups::pools::choose_pools;
 use crate::backups::saved::Saved;
 use crate::backups::tasks::image_hosts;
 use crate::fields::{self, invalid, listed, quoted};
-use crate::levels::{BACKUP_HEALTH, COPY_RULES};
+use crate::levels::{BACKUP_HEALTH, COPY_RULES, VOLUME_ORIGINS};
 use crate::limits::DISKS_MAX;
 use crate::networks::addresses::assign_addresses;
 use crate::networks::forwards::forwards_to;
@@ -36,6 +36,7 @@ use crate::operations::conflicts::{Intent, check_free, check_name_not_restored};
 use crate::scheduling::affinity::Rules;
 use crate::scheduling::placement::{Purpose, check_feasible_on};
 use crate::state::backups::staged;
+use crate::state::dependents::snapshot_reads;
 use crate::state::{State, spec_of};
 use crate::storage::clone_names::volume_of_clone;
 use crate::storage::images::{check_images_exist, is_download};
@@ -64,7 +65,32 @@ fn counterpart<'a>(state: &'a State, vm: &Vm, saved: &VmDisk, then: &Volume) -> 
             .iter()
             .find(|now| saved.uefi_variables || (now.name == then.name && now.uuid == then.uuid))
     };
-    by_uuid.or_else(by_name).copied()
+    // An earlier restore has created a volume in place of the original. Prefer the same slot if there are several.
+    let by_origin = || {
+        let copies =
+            (volumes.iter()).filter(|now| !origin_of(then).is_empty() && origin_of(now) == origin_of(then));
+        let is_in_slot = |now: &Volume| {
+            (spec_of(vm).disks.iter()).any(|disk| disk.volume == now.name && disk.slot == saved.slot)
+        };
+        copies
+            .filter(|_| state.feature_level >= VOLUME_ORIGINS)
+            .max_by_key(|now| is_in_slot(now))
+    };
+    by_uuid.or_else(by_name).or_else(by_origin).copied()
+}
+
+/// The UUID that a volume shares with the copies that restores have created in its place.
+fn origin_of(volume: &Volume) -> &str {
+    fields::non_empty_or(&volume.origin_uuid, &volume.uuid)
+}
+
+/// Whether a restore may replace the content of a read-only disk: an earlier restore has created it for this VM alone.
+fn is_private_copy(state: &State, volume: &Volume) -> bool {
+    !volume.origin_uuid.is_empty()
+        && state.vms_with_volume(&volume.name).nth(1).is_none()
+        && !state
+            .snapshots()
+            .any(|snapshot| snapshot_reads(state, snapshot, &volume.name))
 }
 
 /// The VM's current read-only volume, if it is unchanged and reachable and therefore need not be restored.
@@ -98,7 +124,11 @@ fn follow_renamed_limits(state: &State, saved: &Saved, spec: &mut VmSpec) {
 }
 
 /// Keeps each MAC and IP address that is still free and valid, and assigns the others anew.
-fn reassign_addresses(state: &State, spec: &mut VmSpec, is_team: bool) -> Result<(), ApiError> {
+pub(in crate::apply) fn reassign_addresses(
+    state: &State,
+    spec: &mut VmSpec,
+    is_team: bool,
+) -> Result<(), ApiError> {
     let mut kept = VmSpec {
         name: spec.name.clone(),
         ..VmSpec::default()
@@ -335,7 +365,9 @@ impl Tx<'_> {
             }
             let own = now.and_then(|vm| counterpart(state, vm, disk, then));
             let is_new = |own: &Volume| replaced.iter().all(|other| other.name != own.name);
-            let volume = match own.filter(|own| !disk.read_only && !own.is_on_export() && is_new(own)) {
+            let may_write =
+                |own: &Volume| !own.is_on_export() && (!disk.read_only || is_private_copy(state, own));
+            let volume = match own.filter(|own| may_write(own) && is_new(own)) {
                 Some(own) => {
                     replaced.push(own.clone());
                     Volume {
@@ -353,7 +385,14 @@ impl Tx<'_> {
                         ..self.volume_to_fill(&wanted, then, &volumes)
                     }
                 }
-                None if keeps_identity(asked) => self.volume_to_fill(&disk.volume, then, &volumes),
+                None if keeps_identity(asked) => {
+                    let origin = Some(origin_of(then)).filter(|origin| uuid::is_valid(origin));
+                    let origin = origin.filter(|_| state.feature_level >= VOLUME_ORIGINS);
+                    Volume {
+                        origin_uuid: origin.unwrap_or_default().to_owned(),
+                        ..self.volume_to_fill(&disk.volume, then, &volumes)
+                    }
+                }
                 None => {
                     self.volume_to_fill(&volume_of_clone(state, name, &disk.volume, &[])?, then, &volumes)
                 }
@@ -537,7 +576,7 @@ impl Tx<'_> {
 
     /// Backups contain no CD. Ejects a missing CD image, a downloaded image, which may now belong to another team, and one
     /// that the caller may not choose.
-    fn settle_cd(&self, now: Option<&Vm>, spec: &mut VmSpec) {
+    pub(in crate::apply) fn settle_cd(&self, now: Option<&Vm>, spec: &mut VmSpec) {
         let scope = || saved_cd_scope(self.state, &spec.cdrom);
         let is_denied = (self.principal.as_ref())
             .is_some_and(|caller| caller.check(self.state, "", Role::Operator, scope).is_err());
@@ -627,11 +666,16 @@ impl Tx<'_> {
         Ok(())
     }
 
-    /// Creates the VM with the UUID from its backup. The VM regains the objects left behind under that UUID.
-    fn bring_back(&mut self, spec: VmSpec, saved: &Saved, task: &BackupTask) {
+    /// Creates a stopped VM with the UUID of a deleted one. The VM regains the objects left behind under that UUID.
+    pub(in crate::apply) fn revive_vm(&mut self, spec: VmSpec, uuid: &str) {
         let name = spec.name.clone();
-        self.insert_vm(spec, task.uuid.clone(), false);
-        self.regain_references(&task.uuid, &name);
+        self.insert_vm(spec, uuid.to_owned(), false);
+        self.regain_references(uuid, &name);
+    }
+
+    /// Creates the VM with the UUID from its backup.
+    fn bring_back(&mut self, spec: VmSpec, saved: &Saved, task: &BackupTask) {
+        self.revive_vm(spec, &task.uuid);
         let knows_health = self.state.feature_level >= BACKUP_HEALTH;
         let record = self.record_mut(task);
         if record.last_good.is_none() {

@@ -23,7 +23,7 @@ use crate::backups::saved::Saved;
 use crate::backups::tasks::{check_possible, new_task};
 use crate::fields::{self, invalid};
 use crate::hosts::has_pool;
-use crate::levels::SAVED_VOLUME_OWNERS;
+use crate::levels::{SAVED_VOLUME_OWNERS, VOLUME_ORIGINS};
 use crate::limits::VOLUMES_MAX;
 use crate::state::backups::{TaskBy, staged, store_of};
 use crate::state::{host_of, occupies, spec_of};
@@ -39,15 +39,28 @@ impl Tx<'_> {
         let is_free = |name: &str| {
             let is_staged =
                 state.backups.count(TaskBy::Volume, name) + state.backups.count(TaskBy::StoredName, name) > 0;
-            let is_known = state.volume(name).is_some() || state.stored_volume(name).is_some();
+            let is_stored = state.feature_level < VOLUME_ORIGINS && state.stored_volume(name).is_some();
+            let is_known = state.volume(name).is_some() || is_stored;
             !is_staged && !is_known && earlier.iter().all(|other| other.name != name)
         };
-        self.new_volume(Volume {
+        let mut volume = self.new_volume(Volume {
             name: free_name(wanted, is_free),
             pool: then.pool.clone(),
             size_bytes: then.size_bytes,
             ..Volume::default()
-        })
+        });
+        // A volume whose name the trash reserves gets a numbered stored name, which an earlier volume may have too.
+        let is_unused = |stored: &str| earlier.iter().all(|other| other.stored_as() != stored);
+        if !is_unused(volume.stored_as()) {
+            let name = volume.name.clone();
+            volume.set_names(
+                &name,
+                &free_name(&name, |stored| {
+                    is_unused(stored) && state.is_stored_name_free(stored)
+                }),
+            );
+        }
+        volume
     }
 
     /// The task that fills the volumes from the disks in `slots`, and creates `images`.

@@ -50,7 +50,7 @@ impl Action for NewVm {
 
     fn undo(&self, state: &State, step: &StoredStep) -> Option<Kind> {
         let name = step.name.clone();
-        vm_of(state, step).map(|_| Kind::DeleteVm(DeleteVm { name }))
+        vm_of(state, step).map(|_| Kind::DeleteVm(DeleteVm { name, purge: true }))
     }
 
     fn is_undone(&self, state: &State, step: &StoredStep) -> bool {

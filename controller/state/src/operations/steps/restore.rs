@@ -150,7 +150,7 @@ impl Action for Restore {
         }
         Some(match vm.restore.as_ref()?.clone {
             // Deleting the VM also deletes its volumes.
-            true => Kind::DeleteVm(DeleteVm { name }),
+            true => Kind::DeleteVm(DeleteVm { name, purge: true }),
             false => Kind::StopVm(StopVm { name }),
         })
     }

@@ -68,6 +68,7 @@ pub(super) fn deletion(volume: &Volume) -> Kind {
     Kind::DeleteVolume(DeleteVolume {
         name: volume.name.clone(),
         remove_content: true,
+        purge: true,
     })
 }
 

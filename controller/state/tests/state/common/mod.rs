@@ -243,7 +243,10 @@ pub fn update(vm: &str, change: impl FnOnce(&mut UpdateVmRequest)) -> Kind {
 }
 
 pub fn delete(name: &str) -> Kind {
-    Kind::DeleteVm(DeleteVm { name: name.into() })
+    Kind::DeleteVm(DeleteVm {
+        name: name.into(),
+        purge: false,
+    })
 }
 
 /// Creates a VM with these volumes as disks. The suffix `:ro` makes a disk read-only.
@@ -296,6 +299,7 @@ pub fn delete_volume(name: &str) -> Kind {
     Kind::DeleteVolume(DeleteVolume {
         name: name.into(),
         remove_content: true,
+        purge: false,
     })
 }
 

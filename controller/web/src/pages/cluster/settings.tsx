@@ -5,6 +5,7 @@ import { touch, useLive } from "../../api/live";
 import { forbidden } from "../../api/session";
 import { clusterStatus } from "../../api/sources";
 import type { Cluster } from "../../api/types";
+import { span } from "../../lib/format";
 import { policyChange, policyForm, policyInWords } from "../../lib/migration-policy";
 import { FormDialog } from "../../parts/dialog";
 import { DialogButton } from "../../parts/dialog-button";
@@ -14,6 +15,8 @@ import { Loaded } from "../../parts/loaded";
 import { MigrationPolicyFields } from "../../parts/migration-policy-fields";
 import { Notice } from "../../parts/notice";
 import { Facts, Panel } from "../../parts/panel";
+
+const HOUR_MS = 3_600_000;
 
 export function SettingsPanel() {
   const live = useLive(clusterStatus);
@@ -40,6 +43,7 @@ export function SettingsPanel() {
               ],
               ["Start delay", `${settings.start_delay_ms / 1000} s`],
               ["Unpublished images for teams", settings.team_images ? "on" : "off"],
+              ["Trash", settings.trash_retention_ms > 0 ? span(settings.trash_retention_ms) : "off"],
               ["Maximum blackout", `${settings.max_downtime_ms} ms`],
               ["Migration policy", policyInWords({ ...settings.migration_policy, max_downtime_ms: null })],
               ["Feature level", level && `${level.current}${level.held ? " (held)" : ""}`],
@@ -59,6 +63,8 @@ function SettingsDialog({ cluster, onClose }: { cluster: Cluster; onClose: () =>
   const [fence, setFence] = useState(String(settings.fence_after_ms));
   const [delay, setDelay] = useState(String(settings.start_delay_ms));
   const [teamImages, setTeamImages] = useState(settings.team_images);
+  const trashHours = String(settings.trash_retention_ms / HOUR_MS);
+  const [trash, setTrash] = useState(trashHours);
   const [policy, setPolicy] = useState(policyForm(settings.migration_policy));
   const [held, setHeld] = useState(wasHeld);
   const submit = async () => {
@@ -67,6 +73,7 @@ function SettingsDialog({ cluster, onClose }: { cluster: Cluster; onClose: () =>
       ...(Number(fence) !== settings.fence_after_ms && { fence_after_ms: Number(fence) }),
       ...(Number(delay) !== settings.start_delay_ms && { start_delay_ms: Number(delay) }),
       ...(teamImages !== settings.team_images && { team_images: teamImages }),
+      ...(trash !== trashHours && { trash_retention_ms: Math.round(Number(trash) * HOUR_MS) }),
       ...policyChange(settings.migration_policy, policy),
     };
     if (Object.keys(body).length > 0) await change("PATCH", "/cluster/settings", { body });
@@ -100,6 +107,16 @@ function SettingsDialog({ cluster, onClose }: { cluster: Cluster; onClose: () =>
         min={0}
         value={delay}
         onValue={setDelay}
+        required
+      />
+      <TextField
+        label="Keep the trash for (hours)"
+        hint="Also applies to existing entries; 0 empties the trash and turns it off"
+        type="number"
+        min={0}
+        step="any"
+        value={trash}
+        onValue={setTrash}
         required
       />
       <Folded title="Migration policy">

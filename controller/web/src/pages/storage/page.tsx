@@ -1,4 +1,4 @@
-// The cluster's volumes, images, pools and Ceph.
+// The cluster's volumes, images, pools, Ceph and trash.
 
 import "../../parts/tabs.css";
 
@@ -9,6 +9,7 @@ import { Page } from "../../parts/page";
 import { CephSection } from "./ceph";
 import { ImagesPanel } from "./images";
 import { PoolsPanel } from "./pools";
+import { TrashPanel } from "./trash";
 import { Volumes } from "./volumes";
 
 const TABS = {
@@ -16,6 +17,7 @@ const TABS = {
   Images: { href: "/storage/images", Content: ImagesPanel },
   Pools: { href: "/storage/pools", Content: PoolsPanel },
   Ceph: { href: "/storage/ceph", Content: CephSection },
+  Trash: { href: "/storage/trash", Content: TrashPanel },
 };
 
 export function StoragePage({ tab }: { tab: keyof typeof TABS }) {

@@ -9,7 +9,7 @@ import { imageNames } from "../../lib/images";
 import { isLocal } from "../../lib/storage";
 import { Confirm } from "../../parts/confirm";
 import { FormDialog } from "../../parts/dialog";
-import { Choice, TextField } from "../../parts/field";
+import { Check, Choice, TextField } from "../../parts/field";
 import { LabelField } from "../../parts/labels-field";
 import { Notice } from "../../parts/notice";
 import { PoolField, poolOption } from "../../parts/pool-field";
@@ -141,8 +141,12 @@ export function RenameVolumeDialog({ volume, onClose }: Props) {
 
 export function DeleteDialog({ volume, onClose }: Props) {
   const { name } = volume;
+  const [purge, setPurge] = useState(false);
+  const fate = purge
+    ? "All data on the volume is deleted. This cannot be undone."
+    : "The volume goes to the trash, unless that is turned off. Its data is deleted when it expires, or when its pool needs the space.";
   const submit = async () => {
-    await change("DELETE", "/volumes/{volume}", { path: { volume: name } });
+    await change("DELETE", "/volumes/{volume}", { path: { volume: name }, query: purge ? { purge } : {} });
     touch(`volume/${name}`);
   };
   return (
@@ -150,12 +154,16 @@ export function DeleteDialog({ volume, onClose }: Props) {
       title={`Delete ${name}?`}
       submit={`Delete ${name}`}
       loses={
-        volume.export === null
-          ? "All data on the volume is deleted. This cannot be undone."
-          : "The cluster forgets the volume. Its data stays on the NBD server."
+        volume.export === null ? fate : "The cluster forgets the volume. Its data stays on the NBD server."
       }
       onSubmit={submit}
       onClose={onClose}
-    />
+    >
+      {volume.export === null && (
+        <Check checked={purge} onValue={setPurge}>
+          Skip the trash
+        </Check>
+      )}
+    </Confirm>
   );
 }

@@ -46,6 +46,7 @@ pub async fn remove_vm(run: &Run, name: &str) -> Result<()> {
     let request = v1::DeleteVmRequest {
         request_id: String::new(),
         name: name.to_owned(),
+        purge: true,
     };
     unless_missing(client.ask::<rpc::DeleteVm>(request).await)?;
     await_goal(&run.session, name, run.timeout, Goal::Gone).await?;
@@ -84,7 +85,7 @@ async fn remove_volume(run: &Run) -> Result<()> {
         .as_ref()
         .is_some_and(objects::is_temporary_volume)
     {
-        volume::delete(&run.session, VOLUME, true).await?;
+        volume::delete(&run.session, VOLUME, volume::Data::Purged).await?;
     }
     Ok(())
 }

@@ -1,0 +1,145 @@
+// The trash: deleted VMs and volumes, and the disks that restores have replaced.
+
+import { useState } from "preact/hooks";
+
+import { change } from "../../api/client";
+import { touch, useLive } from "../../api/live";
+import { forbidden, forbiddenForAllVms } from "../../api/session";
+import { trash } from "../../api/sources";
+import type { TrashEntry } from "../../api/types";
+import { bytes } from "../../lib/format";
+import { Button } from "../../parts/button";
+import { Confirm } from "../../parts/confirm";
+import { FormDialog } from "../../parts/dialog";
+import { DialogButton } from "../../parts/dialog-button";
+import { TextField } from "../../parts/field";
+import { LiveTable } from "../../parts/live-table";
+import { Notice } from "../../parts/notice";
+import { Panel } from "../../parts/panel";
+import { Ago } from "../../parts/time";
+import { say } from "../../parts/toasts";
+
+const KINDS: Record<TrashEntry["kind"], string> = {
+  vm: "VM",
+  volume: "volume",
+  "replaced-disk": "disk before a restore",
+  "uefi-variables": "UEFI variables",
+};
+
+interface Question {
+  what: "restore" | "delete";
+  entry: TrashEntry;
+}
+
+export function TrashPanel() {
+  const live = useLive(trash);
+  const [question, setQuestion] = useState<Question | null>(null);
+  const close = () => setQuestion(null);
+  const empty = (
+    <DialogButton
+      little
+      why={forbiddenForAllVms("operator") ?? (live.value?.length ? null : "The trash is empty")}
+      dialog={(onClose) => (
+        <Confirm
+          title="Empty the trash?"
+          submit="Empty the trash"
+          loses="All entries for which you are an operator are deleted with their data. This cannot be undone."
+          onSubmit={async () => {
+            await change("POST", "/empty-trash");
+            touch("trash/");
+          }}
+          onClose={onClose}
+        />
+      )}
+    >
+      Empty the trash
+    </DialogButton>
+  );
+  return (
+    <Panel title="Trash" flush actions={empty}>
+      <LiveTable
+        live={live}
+        empty="The trash is empty."
+        columns={["Entry", "Size", "Deleted", "Expires"]}
+        wide={["Size", "Deleted"]}
+        row={(entry) => <Line key={entry.id} entry={entry} ask={setQuestion} />}
+      />
+      {question?.what === "restore" && <RestoreDialog entry={question.entry} onClose={close} />}
+      {question?.what === "delete" && (
+        <Confirm
+          title={`Delete ${question.entry.id}?`}
+          submit={`Delete ${question.entry.id}`}
+          loses="The entry is deleted with its data. This cannot be undone."
+          onSubmit={async () => {
+            await change("DELETE", "/trash/{entry}", { path: { entry: question.entry.id } });
+            touch("trash/");
+          }}
+          onClose={close}
+        />
+      )}
+    </Panel>
+  );
+}
+
+function Line({ entry, ask }: { entry: TrashEntry; ask: (question: Question) => void }) {
+  const { id, kind, pool, size_bytes } = entry;
+  const why = forbidden("operator", entry.labels);
+  return (
+    <tr>
+      <th class="wrap">
+        {id}
+        <div class="small muted">{KINDS[kind]}</div>
+      </th>
+      <td class="wide">{size_bytes !== null && `${bytes(size_bytes)} in ${pool ?? ""}`}</td>
+      <td class="wide">
+        <Ago ms={entry.deleted_ms} /> by {entry.deleted_by}
+      </td>
+      <td>
+        <Ago ms={entry.expires_ms} />
+      </td>
+      <td class="number">
+        <Button little label={`Restore ${id}`} why={why} onClick={() => ask({ what: "restore", entry })}>
+          Restore
+        </Button>{" "}
+        <Button
+          little
+          look="quiet"
+          label={`Delete ${id}`}
+          why={why}
+          onClick={() => ask({ what: "delete", entry })}
+        >
+          Delete
+        </Button>
+      </td>
+    </tr>
+  );
+}
+
+function RestoreDialog({ entry, onClose }: { entry: TrashEntry; onClose: () => void }) {
+  const [name, setName] = useState(entry.name);
+  const submit = async () => {
+    const { notes } = await change("POST", "/trash/{entry}/restore", {
+      path: { entry: entry.id },
+      body: name === entry.name ? {} : { new_name: name },
+    });
+    for (const subject of ["trash/", `vm/${name}`, `volume/${name}`]) touch(subject);
+    say([`${name} is restored`, ...notes.map(({ message }) => message)].join("; "));
+  };
+  return (
+    <FormDialog title={`Restore ${entry.id}`} submit="Restore" onSubmit={submit} onClose={onClose}>
+      <TextField
+        label="Name"
+        hint={entry.kind === "vm" && "The VM comes back stopped, with its deleted volumes"}
+        value={name}
+        onValue={setName}
+        required
+      />
+      {entry.kind === "replaced-disk" && (
+        <Notice tone="warn">
+          If the volume still exists, it gets this data, and its current data goes to the trash. Its VMs must
+          be stopped.
+        </Notice>
+      )}
+    </FormDialog>
+  );
+}
