@@ -18,6 +18,7 @@
 //! | `proxied` | the limit of each client behind a proxy |
 //! | `observe` | the id, log, metrics and headers of each request |
 //! | `auth` | authentication |
+//! | `known_query` | refuses query parameters that a route does not take |
 //! | `sso` | single sign-on of browsers |
 //! | `request`, `list`, `etag`, `id_headers`, `error` | request extractors and response types |
 //! | `file_body`, `unread_body`, `socket` | uploads; WebSockets |
@@ -47,6 +48,7 @@ mod health;
 mod hosts;
 mod id_headers;
 mod images;
+mod known_query;
 mod list;
 mod load;
 mod migrations;
@@ -168,6 +170,7 @@ fn router(rest: Rest) -> Router {
     let api = api
         .method_not_allowed_fallback(wrong_method)
         .route_layer(from_fn(side_effects::add))
+        .route_layer(from_fn(known_query::check))
         .route_layer(from_fn_with_state(rest.clone(), auth::admit));
     let grpc = Router::new()
         .route_service(GRPC_CALLS, rest.api.controller())

@@ -137,6 +137,9 @@ pub const CLONED_RULES: u32 = 2;
 /// from this level on.
 pub const CHECKED_CALLERS: u32 = 3;
 
+/// A caller with a token or a session cannot lock the last administrator out.
+pub const LAST_ADMIN: u32 = 5;
+
 /// Teams can list images, create and delete volumes, and have quotas. They keep the volumes of their deleted VMs.
 pub const TEAM_STORAGE: u32 = 3;
 

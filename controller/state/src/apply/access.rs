@@ -82,6 +82,15 @@ impl Tx<'_> {
             });
         }
         if !changes.is_empty() {
+            let field = match (
+                user.disabled,
+                asked.password.is_some() && user.password_hash.is_empty(),
+            ) {
+                (true, _) => "disabled",
+                (false, true) => "password",
+                (false, false) => "roles",
+            };
+            self.check_user_keeps_an_admin(field, name, Some(&user))?;
             if asked.password.is_some() || user.disabled {
                 self.state
                     .tokens
@@ -94,10 +103,10 @@ impl Tx<'_> {
         self.user_response(name)
     }
 
-    /// Even the last administrator can be deleted, because user certificates remain valid.
     pub(super) fn delete_user(&mut self, delete: &DeleteUserRequest) -> Applied {
         let name = &delete.name;
         self.known_user("name", name)?;
+        self.check_user_keeps_an_admin("name", name, None)?;
         let response = self.user_response(name);
         self.state.users.remove(name);
         self.state.tokens.retain(|_, token| token.user != *name);
@@ -224,6 +233,7 @@ impl Tx<'_> {
     }
 
     pub(super) fn revoke_token(&mut self, revoke: &RevokeTokenRequest) -> Applied {
+        self.check_revocation_keeps_an_admin(&revoke.id)?;
         let of_machines = self.state.join_tokens.remove(&revoke.id).map(|token| Token {
             id: token.id,
             description: "join token".to_owned(),

@@ -50,6 +50,7 @@ mod hosts;
 mod join_tokens;
 mod kept_data;
 mod kept_volumes;
+mod last_admin;
 mod leases;
 mod links;
 mod lost_volumes;

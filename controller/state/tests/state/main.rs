@@ -61,6 +61,7 @@ mod images;
 mod indexes;
 mod io_limits;
 mod join_tokens;
+mod last_admin;
 mod leases;
 mod lifecycle;
 mod links;

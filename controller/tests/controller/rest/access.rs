@@ -3,12 +3,43 @@
 use axum::http::{Method, StatusCode};
 use drover_proto::v1::controller_client::ControllerClient;
 use drover_proto::v1::{ListVmsRequest, Role};
+use drover_state::State;
+use drover_state::levels::LAST_ADMIN;
 use serde_json::{Value, json};
 use tonic::transport::{Certificate, ClientTlsConfig, Endpoint};
 
 use super::files::status_without_body;
 use crate::support::http::{Http, PASSWORD, token_of};
-use crate::support::{Cluster, name, patient, soon};
+use crate::support::{Cluster, name, patient, soon, until};
+
+#[tokio::test(flavor = "multi_thread")]
+async fn last_admin_cannot_lock_itself_out_by_rest_or_redfish() {
+    let cluster = Cluster::start(1, &patient()).await;
+    let admin = Http::with_role(&cluster, 0, Role::Admin).await;
+    let has_level = || (cluster.node(0).read(State::feature_level) >= LAST_ADMIN).then_some(());
+    until("the feature level", has_level).await;
+    let users = admin.get("/users?consistent=true").await.done();
+    let name = users["items"][0]["name"].as_str().unwrap();
+    let user = format!("/api/v1/users/{name}");
+    let account = format!("/redfish/v1/AccountService/Accounts/{name}");
+    let with_json = admin.and("content-type", "application/json");
+    for (method, path, body) in [
+        (Method::PATCH, &user, r#"{"disabled": true}"#),
+        (Method::PATCH, &user, r#"{"roles": []}"#),
+        (Method::PATCH, &user, r#"{"password": null}"#),
+        (Method::DELETE, &user, ""),
+        (Method::PATCH, &account, r#"{"Enabled": false}"#),
+        (Method::PATCH, &account, r#"{"RoleId": "Operator"}"#),
+        (Method::DELETE, &account, ""),
+    ] {
+        let reply = with_json.call(method, path, body).await;
+        assert_eq!(reply.status, 400, "{path} {body}");
+        assert!(reply.text.contains("last administrator"), "{}", reply.text);
+    }
+    let bob = json!({"name": "bob", "roles": [{"role": "admin"}], "password": PASSWORD});
+    admin.post("/users", bob).await.done();
+    admin.delete(&format!("/users/{name}")).await.done();
+}
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_browser_logs_in_and_other_pages_cannot_use_its_session() {

@@ -28,6 +28,7 @@ mod refusals;
 mod routes;
 mod screen;
 mod socket;
+mod unknown_input;
 mod volume_export;
 mod volume_lists;
 

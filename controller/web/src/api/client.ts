@@ -4,7 +4,7 @@ import { signal } from "@preact/signals";
 
 import { backoffMs } from "../lib/backoff";
 import { filled, withQuery } from "../lib/path";
-import { ApiError, errorFrom, unreachable } from "./errors";
+import { ApiError, cancelled, errorFrom, unreachable } from "./errors";
 import {
   BASE,
   type Inputs,
@@ -16,6 +16,7 @@ import {
   type Route,
 } from "./routes";
 import { noteSideEffects } from "./side-effects";
+import { noteSent, submissionSignal } from "./submission";
 import type { CopyProgress, Page } from "./types";
 
 const READ_TIMEOUT_MS = 15_000;
@@ -80,15 +81,49 @@ export async function readAll<R extends ListRoute>(route: R, options: ReadOption
   return items;
 }
 
-export interface ChangeOptions {
+export interface RetryOptions {
+  /** How long to wait for a leader, or for any answer. */
+  patienceMs?: number;
+  /**
+   * Aborts the request and ends the retries. This cancels an import, but any other change that was sent may still be
+   * applied. Default: the signal of the dialog that is being submitted.
+   */
+  signal?: AbortSignal;
+}
+
+/** Repeats `attempt` while there is no leader or no response. */
+export async function withRetries<T>(
+  attempt: (signal: AbortSignal) => Promise<T>,
+  { patienceMs = PATIENCE_MS, signal = submissionSignal() }: RetryOptions = {},
+): Promise<T> {
+  const begun = performance.now();
+  for (let failures = 1; !signal.aborted; failures += 1) {
+    try {
+      return await attempt(signal);
+    } catch (error) {
+      const pauseMs = backoffMs(failures);
+      const mayRepeat = error instanceof ApiError && error.passing;
+      if (!mayRepeat || performance.now() + pauseMs - begun > patienceMs) throw error;
+      await pause(pauseMs, signal);
+    }
+  }
+  throw cancelled();
+}
+
+/** Waits for `ms`, or until `signal` fires. */
+function pause(ms: number, signal: AbortSignal): Promise<void> {
+  return new Promise((resolve) => {
+    if (signal.aborted) resolve();
+    signal.addEventListener("abort", () => resolve());
+    setTimeout(resolve, ms);
+  });
+}
+
+export interface ChangeOptions extends RetryOptions {
   /** ETag that the change is based on. Prevents overwriting a concurrent change. */
   ifMatch?: string | null;
   /** ID of the operation that the change is a step of. */
   operation?: string | null;
-  /** How long to wait for a leader, or for any answer. */
-  patienceMs?: number;
-  /** Aborts the request. This cancels an import, but any other change may still be applied. */
-  signal?: AbortSignal;
 }
 
 /**
@@ -101,28 +136,17 @@ export async function change<M extends Exclude<Method, "GET">, R extends Route<M
   ...[options]: Last<Inputs<M, R> & ChangeOptions>
 ): Promise<Output<M, R>> {
   const given: Untyped & ChangeOptions = options ?? {};
-  const { body, ifMatch, operation, patienceMs = PATIENCE_MS } = given;
+  const { body, ifMatch, operation } = given;
   const headers: Record<string, string> = { "Idempotency-Key": crypto.randomUUID() };
   if (body !== undefined) headers["Content-Type"] = "application/json";
   if (ifMatch) headers["If-Match"] = ifMatch;
   if (operation) headers["Drover-Operation"] = operation;
-  const begun = performance.now();
-  for (let failures = 1; ; failures += 1) {
-    try {
-      const answer = await exchange<Output<M, R>>(addressOf(route, given), {
-        method,
-        headers,
-        signal: given.signal ?? null,
-        body: body === undefined ? null : JSON.stringify(body),
-      });
-      return answer.value;
-    } catch (error) {
-      const pause = backoffMs(failures);
-      const mayRepeat = error instanceof ApiError && error.passing;
-      if (!mayRepeat || performance.now() + pause - begun > patienceMs) throw error;
-      await new Promise((resolve) => setTimeout(resolve, pause));
-    }
-  }
+  const init = { method, headers, body: body === undefined ? null : JSON.stringify(body) };
+  const answer = await withRetries((signal) => {
+    if (!given.signal) noteSent();
+    return exchange<Output<M, R>>(addressOf(route, given), { ...init, signal });
+  }, given);
+  return answer.value;
 }
 
 /** Uploads a file without retries. `fetch` cannot report the progress of an upload. */

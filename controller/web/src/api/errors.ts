@@ -28,6 +28,10 @@ export function unreachable(): ApiError {
   return new ApiError("The controller is unreachable", "unreachable");
 }
 
+export function cancelled(): ApiError {
+  return new ApiError("The request was cancelled", "cancelled");
+}
+
 /** Converts an error response. Other bodies than the cluster's JSON, such as a proxy's page, are hidden. */
 export function errorFrom(status: number, body: unknown): ApiError {
   const error = isRecord(body) && isRecord(body.error) ? body.error : {};

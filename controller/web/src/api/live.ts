@@ -5,7 +5,7 @@ import { signal, type Signal } from "@preact/signals";
 import { useEffect } from "preact/hooks";
 
 import { Alarm } from "../lib/alarm";
-import { type Answer, read, readAll, type ReadOptions } from "./client";
+import { read, readAll, type ReadOptions } from "./client";
 import { type ApiError, errorOf } from "./errors";
 import { listen } from "./events";
 import type { Inputs, Item, Last, ListRoute, Output, Route } from "./routes";
@@ -14,7 +14,7 @@ import type { Inputs, Item, Last, ListRoute, Output, Route } from "./routes";
 export interface Source<T> {
   /** The cache key. */
   key: string;
-  read: (signal: AbortSignal) => Promise<Answer<T>>;
+  read: (signal: AbortSignal) => Promise<T>;
   /** Prefixes of event subjects that trigger a refresh, such as `vm/web` or `host/`. */
   about: readonly string[];
   /** Polling interval. Load and progress change without events. */
@@ -24,14 +24,13 @@ export interface Source<T> {
 export interface Live<T> {
   /** Null until the first successful read. */
   value: T | null;
-  etag: string | null;
   /** Error of the last read. If set, `value` is stale. */
   error: ApiError | null;
   /** When `value` was read, Unix milliseconds. */
   readMs: number;
 }
 
-const NOTHING: Live<never> = { value: null, etag: null, error: null, readMs: 0 };
+const NOTHING: Live<never> = { value: null, error: null, readMs: 0 };
 /** Delay that batches a burst of events into one refresh. */
 const GATHER_MS = 300;
 /** How long unused entries stay cached, so that navigating back is fast. */
@@ -45,7 +44,7 @@ export function one<R extends Route<"GET">>(
 ): Source<Output<"GET", R>> {
   return {
     key: `${route} ${JSON.stringify(inputs)}`,
-    read: (signal) => read(route, ...([{ ...inputs, signal }] as Last<ReadOptions<R>>)),
+    read: async (signal) => (await read(route, ...([{ ...inputs, signal }] as Last<ReadOptions<R>>))).value,
     about,
     everyMs,
   };
@@ -59,7 +58,7 @@ export function list<R extends ListRoute>(
 ): Source<Item<R>[]> {
   return {
     key: `${route} all ${JSON.stringify(inputs)}`,
-    read: async (signal) => ({ value: await readAll(route, { ...inputs, signal }), etag: null }),
+    read: (signal) => readAll(route, { ...inputs, signal }),
     about,
     everyMs,
   };
@@ -111,8 +110,8 @@ class Entry<T> {
     const reading = new AbortController();
     this.reading = reading;
     try {
-      const { value, etag } = await this.source.read(reading.signal);
-      this.state.value = { value, etag, error: null, readMs: Date.now() };
+      const value = await this.source.read(reading.signal);
+      this.state.value = { value, error: null, readMs: Date.now() };
     } catch (error) {
       if (!reading.signal.aborted) {
         this.state.value = { ...this.state.value, error: errorOf(error) };

@@ -17,7 +17,6 @@ const UNUSED: Record<string, string> = {
   "GET /forwards": "Networks and VMs have their forwards.",
   "GET /migrations/{id}/watch": "A browser has few connections, so the page polls the migration.",
   "GET /openapi.json": "The console's types are generated from it beforehand.",
-  "GET /users/{user}": "The list of users has the same fields.",
   "GET /vms/{vm}/ports/{port}": "It is a byte stream for programs such as ssh.",
   "GET /vms/{vm}/screenshot": "The console shows the live screen.",
   "GET /vms/{vm}/snapshots/{snapshot}": "The list of snapshots has the same fields.",

@@ -1,6 +1,7 @@
 // Actions on one or several VMs.
 
-import { change } from "./client";
+import { change, withRetries } from "./client";
+import { currentVm } from "./current";
 import { touch } from "./live";
 import type { Role, Vm } from "./types";
 
@@ -12,15 +13,22 @@ export interface VmAction {
   /** Why the action is unavailable in the VM's state; null if it is available. */
   obstacle: (vm: Vm) => string | null;
   /** Sends the request. The result completes a sentence that begins with the VM's name: `is starting`. */
-  run: (vm: string) => Promise<string>;
+  run: (vm: Vm) => Promise<string>;
 }
 
 export const POWER_OFF_LOSES = "The VM is powered off immediately; unwritten data is lost.";
 
-function act(send: (path: { vm: string }) => Promise<Vm>, done: string): VmAction["run"] {
+interface Target {
+  path: { vm: string };
+  ifMatch: string | null;
+}
+
+/** Acts only on the VM that the user saw, and not on a later one with its name. */
+function act(send: (target: Target) => Promise<Vm>, done: string): VmAction["run"] {
   return async (vm) => {
-    const { left_behind: left } = await send({ vm });
-    touch(`vm/${vm}`);
+    const { etag } = await withRetries((signal) => currentVm(vm, signal));
+    const { left_behind: left } = await send({ path: { vm: vm.name }, ifMatch: etag });
+    touch(`vm/${vm.name}`);
     return left ? done + staying("volumes", left.volumes) + staying("snapshots", left.snapshots) : done;
   };
 }
@@ -40,7 +48,7 @@ export const start: VmAction = {
   role: "vm-user",
   loses: null,
   obstacle: (vm) => (vm.wanted_running && vm.state !== "failed" ? `The VM is already ${vm.state}` : null),
-  run: act((path) => change("POST", "/vms/{vm}/start", { path }), "is starting"),
+  run: act((target) => change("POST", "/vms/{vm}/start", target), "is starting"),
 };
 
 export const shutdown: VmAction = {
@@ -49,7 +57,7 @@ export const shutdown: VmAction = {
   loses: null,
   obstacle: (vm) =>
     vm.state === "running" ? null : `The VM is ${vm.state}; only running VMs can be shut down`,
-  run: act((path) => change("POST", "/vms/{vm}/shutdown", { path }), "was asked to shut down"),
+  run: act((target) => change("POST", "/vms/{vm}/shutdown", target), "was asked to shut down"),
 };
 
 export const stop: VmAction = {
@@ -57,7 +65,7 @@ export const stop: VmAction = {
   role: "vm-user",
   loses: POWER_OFF_LOSES,
   obstacle: (vm) => (isOff(vm) ? `The VM is ${vm.state}` : null),
-  run: act((path) => change("POST", "/vms/{vm}/stop", { path }), "is stopping"),
+  run: act((target) => change("POST", "/vms/{vm}/stop", target), "is stopping"),
 };
 
 export const remove: VmAction = {
@@ -66,5 +74,5 @@ export const remove: VmAction = {
   loses:
     "The VM is stopped at once, and goes to the trash unless that is turned off. Its volumes and snapshots stay.",
   obstacle: (vm) => (vm.deleting ? "The VM is being deleted" : protection(vm)),
-  run: act((path) => change("DELETE", "/vms/{vm}", { path }), "is being deleted"),
+  run: act((target) => change("DELETE", "/vms/{vm}", target), "is being deleted"),
 };

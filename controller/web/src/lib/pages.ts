@@ -16,6 +16,15 @@ export interface PageRequest {
   token: string | null;
 }
 
+/** Consecutive rows of a list. */
+export interface Part<T> {
+  /** The row before `items`; undefined at the beginning of the list. */
+  after?: T | undefined;
+  items: readonly T[];
+  /** Whether the list ends with `items`. */
+  isLast: boolean;
+}
+
 export class Pages<T> {
   private pages: PageState<T>[] = [];
 
@@ -66,6 +75,16 @@ export class Pages<T> {
     const after = this.pages[index + 1];
     if (next === null) this.pages.length = index + 1;
     else if (after && after.token !== next) this.pages[index + 1] = { ...after, token: next, fresh: false };
+  }
+
+  /** The fresh pages, each with the part of the list that it covers. */
+  freshParts(): Part<T>[] {
+    let after: T | undefined;
+    return this.pages.flatMap(({ items, next, fresh }) => {
+      const part = { after, items, isLast: next === null };
+      after = items.at(-1) ?? after;
+      return fresh ? [part] : [];
+    });
   }
 
   /** Marks all pages as stale. */

@@ -5,6 +5,7 @@ import "./bulk.css";
 import { useMemo, useState } from "preact/hooks";
 
 import { errorOf } from "../api/errors";
+import type { Vm } from "../api/types";
 import type { VmAction } from "../api/vm-actions";
 import { forEach, type Result } from "../lib/each";
 import { count, counted } from "../lib/format";
@@ -12,6 +13,7 @@ import { Button } from "./button";
 import { Dialog } from "./dialog";
 import { Because, Notice } from "./notice";
 import { Status } from "./status";
+import { MAY_HAVE_HAPPENED, useSubmission } from "./submission";
 
 /** Concurrent requests: enough for thousands of VMs per minute, with little load on the cluster. */
 const PARALLEL = 4;
@@ -21,44 +23,56 @@ const NAMED_MAX = 12;
 
 export interface BulkProps {
   action: VmAction;
-  vms: readonly string[];
+  /** The selection. It may shrink until the user confirms. */
+  vms: readonly Vm[];
   onClose: () => void;
 }
 
-export function BulkDialog({ action, vms, onClose }: BulkProps) {
-  const [results, setResults] = useState<Result<string>[] | null>(null);
+function isUnanswered(error: unknown): boolean {
+  return error !== null && ["cancelled", "unreachable"].includes(errorOf(error).code);
+}
+
+export function BulkDialog({ action, vms: selected, onClose }: BulkProps) {
+  const [confirmed, setConfirmed] = useState<readonly Vm[] | null>(null);
+  const [results, setResults] = useState<Result<Vm>[]>([]);
   const [isRunning, setRunning] = useState(false);
-  const stop = useMemo(() => new AbortController(), []);
-  const outcomes = useMemo(() => new Map<string, string>(), []);
+  const outcomes = useMemo(() => new Map<Vm, string>(), []);
+  const vms = confirmed ?? selected;
+  const title = `${action.verb} ${vms.length === 1 ? (vms[0]?.name ?? "") : counted(vms.length, "VM")}`;
+  const { run: submit, cancel, close } = useSubmission(title, onClose);
   const run = async () => {
+    setConfirmed(vms);
     setRunning(true);
-    setResults([]);
-    await forEach(
-      vms,
-      PARALLEL,
-      async (vm) => outcomes.set(vm, await action.run(vm)),
-      (result) => setResults((all) => [...(all ?? []), result]),
-      stop.signal,
+    await submit((signal) =>
+      forEach(
+        vms,
+        PARALLEL,
+        async (vm) => outcomes.set(vm, await action.run(vm)),
+        (result) => setResults((all) => [...all, result]),
+        signal,
+      ),
     );
     setRunning(false);
   };
-  const title = `${action.verb} ${vms.length === 1 ? (vms[0] ?? "") : counted(vms.length, "VM")}`;
-  const close = () => {
-    stop.abort();
-    onClose();
-  };
-  if (results === null) {
+  if (confirmed === null) {
     const others = vms.length - NAMED_MAX;
     return (
       <Dialog title={`${title}?`} onClose={close}>
         <p class="wrap">
-          {vms.slice(0, NAMED_MAX).join(", ")}
+          {vms
+            .slice(0, NAMED_MAX)
+            .map(({ name }) => name)
+            .join(", ")}
           {others > 0 && ` and ${count(others)} more`}
         </p>
         {action.loses && <Notice tone="warn">{action.loses}</Notice>}
         <footer>
           <Button onClick={close}>Cancel</Button>
-          <Button look={action.loses ? "main danger" : "main"} onClick={run}>
+          <Button
+            look={action.loses ? "main danger" : "main"}
+            why={vms.length === 0 ? "The selected VMs have left the list" : null}
+            onClick={run}
+          >
             {title}
           </Button>
         </footer>
@@ -66,30 +80,29 @@ export function BulkDialog({ action, vms, onClose }: BulkProps) {
     );
   }
   const failed = results.filter(({ error }) => error !== null);
+  const unanswered = failed.filter(({ error }) => isUnanswered(error)).length;
   const succeeded = results.filter(({ error }) => error === null);
   return (
-    <Dialog title={title} onClose={close}>
+    <Dialog title={title} onClose={close} busy={isRunning}>
       <p role="status">
         {isRunning ? `${count(results.length)} of ${count(vms.length)} requested. ` : ""}
-        {count(succeeded.length)} accepted, {count(failed.length)} refused
+        {count(succeeded.length)} accepted, {count(failed.length - unanswered)} refused
+        {unanswered > 0 && `, ${count(unanswered)} unanswered`}
         {!isRunning && results.length < vms.length && `, ${count(vms.length - results.length)} skipped`}
       </p>
       <ul class="results">
         {[...failed, ...succeeded].slice(0, LINES_MAX).map(({ item, error }) => (
-          <li key={item} class="wrap">
+          <li key={item.name} class="wrap">
             <Status tone={error === null ? "good" : "bad"}>{null}</Status>
             <div>
-              {item} {error === null ? outcomes.get(item) : <Because reason={errorOf(error)} />}
+              {item.name} {error === null ? outcomes.get(item) : <Because reason={errorOf(error)} />}
+              {isUnanswered(error) && <div class="small">{MAY_HAVE_HAPPENED}</div>}
             </div>
           </li>
         ))}
       </ul>
       <footer>
-        {isRunning ? (
-          <Button onClick={() => stop.abort()}>Skip the rest</Button>
-        ) : (
-          <Button onClick={close}>Close</Button>
-        )}
+        {isRunning ? <Button onClick={cancel}>Skip the rest</Button> : <Button onClick={close}>Close</Button>}
       </footer>
     </Dialog>
   );

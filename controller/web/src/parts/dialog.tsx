@@ -8,6 +8,7 @@ import { useEffect, useId, useRef } from "preact/hooks";
 import { useAction } from "./action";
 import { Button } from "./button";
 import { Problem } from "./notice";
+import { useSubmission } from "./submission";
 import { unbroken } from "./unbroken";
 
 export interface DialogProps {
@@ -52,7 +53,7 @@ export interface FormDialogProps extends DialogProps {
   danger?: boolean;
   /** Why the submit button is disabled. */
   why?: string | null;
-  /** Performs the action. The dialog closes on success and shows the error on failure. */
+  /** Performs the action. The dialog closes on success and shows the error on failure. Closing it cancels the action. */
   onSubmit: () => Promise<unknown>;
 }
 
@@ -67,17 +68,18 @@ export function FormDialog({
   onSubmit,
 }: FormDialogProps) {
   const action = useAction({ quiet: true });
+  const { run, close } = useSubmission(submit, onClose);
   const send = async (event: SubmitEvent) => {
     event.preventDefault();
-    if (!why && (await action.run(onSubmit))) onClose();
+    if (!why && (await action.run(() => run(() => onSubmit())))) onClose();
   };
   return (
-    <Dialog title={title} onClose={onClose} busy={action.busy}>
+    <Dialog title={title} onClose={close} busy={action.busy}>
       <form class="bare" onSubmit={send}>
         {children}
         {action.error && <Problem error={action.error} />}
         <footer>
-          <Button onClick={onClose}>{dismiss}</Button>
+          <Button onClick={close}>{dismiss}</Button>
           <Button type="submit" look={danger ? "main danger" : "main"} busy={action.busy} why={why}>
             {submit}
           </Button>

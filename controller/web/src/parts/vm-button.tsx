@@ -18,11 +18,12 @@ export interface VmButtonProps {
 /** A button for a VM action. Prompts for confirmation if the action is destructive. */
 export function VmButton({ action, vm, look, onDone }: VmButtonProps) {
   const { verb, loses, run } = action;
-  const [isAsking, setAsking] = useState(false);
+  // The VM that the open dialog asks about. `vm` may become another VM with its name.
+  const [asked, setAsked] = useState<Vm | null>(null);
   const direct = useAction();
   const why = forbidden(action.role, vm.spec.labels) ?? action.obstacle(vm);
   const submit = async () => {
-    say(`${vm.name} ${await run(vm.name)}`);
+    say(`${vm.name} ${await run(asked ?? vm)}`);
     onDone?.();
   };
   return (
@@ -31,17 +32,17 @@ export function VmButton({ action, vm, look, onDone }: VmButtonProps) {
         look={look}
         why={why}
         busy={direct.busy}
-        onClick={() => (loses ? setAsking(true) : direct.run(submit))}
+        onClick={() => (loses ? setAsked(vm) : direct.run(submit))}
       >
         {verb}
       </Button>
-      {isAsking && loses && (
+      {asked && loses && (
         <Confirm
           title={`${verb} ${vm.name}?`}
           submit={`${verb} ${vm.name}`}
           loses={loses}
           onSubmit={submit}
-          onClose={() => setAsking(false)}
+          onClose={() => setAsked(null)}
         />
       )}
     </>

@@ -62,9 +62,9 @@ test("an open form does not overwrite another change of the policy", async ({ pa
   await click(page, "Change");
   await call(page, "POST /firewall-policies/shared/replace", { vms: "tier=new", inbound: [] });
   await expect(page.getByRole("definition").getByText("tier=new")).toBeVisible();
-  await click(page, "Save");
-  await expect(page.getByRole("dialog").getByRole("alert")).toContainText("revision");
-  expect(await call(page, "GET /firewall-policies/shared")).toMatchObject({ vms: "tier=new" });
+  await page.getByLabel("Filter outbound").check();
+  await submit(page, "Save");
+  expect(await call(page, "GET /firewall-policies/shared")).toMatchObject({ vms: "tier=new", outbound: [] });
 });
 
 test("a NAT network begins isolated, and gets a floating address and a forward", async ({ page }) => {

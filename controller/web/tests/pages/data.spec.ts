@@ -117,7 +117,7 @@ test("a quota shows its usage, and is changed and deleted", async ({ page }) => 
   await click(page, "Change the quota of team=web");
   await page.getByLabel("Storage, GiB").fill("1T");
   await submit(page, "Save");
-  expect(bodies).toEqual([{ label: "team=web", vcpus: 32, memory_mib: 65_536, storage_mib: 2 ** 20 }]);
+  expect(bodies).toEqual([{ label: "team=web", storage_mib: 2 ** 20 }]);
   await click(page, "Delete the quota of team=web");
   await submit(page, "Delete the quota");
   expect(deletions).toHaveLength(1);

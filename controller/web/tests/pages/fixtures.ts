@@ -29,6 +29,7 @@ import { isActive } from "../../src/lib/states";
 import { backupPolicy, backupStatuses, backupStore, ofVm, vmBackup } from "./backup-fixtures";
 import { ceph } from "./ceph-fixtures";
 import { firewallPolicy, firewallStatus } from "./firewall-fixtures";
+import { checkQuery } from "./known-query";
 import { currentLoad, loadHistory } from "./load-fixtures";
 import { chatTarget, silence } from "./notify-fixtures";
 import { problems } from "./problem-fixtures";
@@ -1027,6 +1028,7 @@ export async function serve(
     "/audit": list(audit),
     ...overrides,
   };
+  tab.on("request", checkQuery);
   await tab.routeWebSocket("**/console*", (socket) => {
     socket.send('{"offset": 7000}');
     socket.send(Buffer.from(CONSOLE));

@@ -24,6 +24,6 @@ test("limits are shown with their effect, and can be changed", async ({ page }) 
   await page.getByLabel("IOPS").fill("");
   await page.getByLabel("Bandwidth, MiB/s").fill("20");
   await submit(page, "Save");
-  const changed = { kind: "disk", device: null, operations_per_s: 0, bandwidth_mib_s: 20, burst_s: 10 };
+  const changed = { kind: "disk", device: null, operations_per_s: 0, bandwidth_mib_s: 20 };
   expect(sent).toEqual([{ io_limits: [changed] }]);
 });

@@ -62,7 +62,7 @@ test("a failing target is tested, changed without its secrets, and removed", asy
   await submit(page, "Remove the target");
   expect(sent).toEqual([
     "POST /notify-targets/chat/test",
-    { url: chatTarget.url, format: "slack", severity: "critical", heartbeat_ms: 0, ca_pem: "" },
+    { severity: "critical" },
     "DELETE /notify-targets/chat",
   ]);
 });
@@ -78,7 +78,7 @@ test("only an existing target can be saved without a test", async ({ page }) => 
   await click(page, "Change chat");
   await page.getByLabel("Send no test").check();
   await submit(page, "Save");
-  expect(sent).toEqual([expect.objectContaining({ url: chatTarget.url, skip_test: true })]);
+  expect(sent).toEqual([{ skip_test: true }]);
   await click(page, "Add a target");
   await expect(page.getByLabel("Recipients")).toBeVisible();
   await expect(page.getByLabel("Send no test")).toHaveCount(0);

@@ -1,6 +1,7 @@
 import { useState } from "preact/hooks";
 
-import { change } from "../../api/client";
+import { change, readAll } from "../../api/client";
+import { consistently, entryOf } from "../../api/current";
 import { touch, useLive } from "../../api/live";
 import { forbidden } from "../../api/session";
 import { quotas } from "../../api/sources";
@@ -10,6 +11,7 @@ import { parseMib } from "../../lib/size";
 import { Confirm } from "../../parts/confirm";
 import { FormDialog } from "../../parts/dialog";
 import { DialogButton } from "../../parts/dialog-button";
+import { byField, useEdit } from "../../parts/edit";
 import { TextField } from "../../parts/field";
 import { LabelField } from "../../parts/labels-field";
 import { LiveTable } from "../../parts/live-table";
@@ -96,26 +98,42 @@ function Usage({ label, used, limit, shown }: UsageProps) {
   return <div class={used >= limit ? "text-warn" : ""}>{`${label}: ${shown(used)} of ${shown(limit)}`}</div>;
 }
 
-/** `quota` is null for a new quota. */
-function LimitsDialog({ quota, onClose }: { quota: Quota | null; onClose: () => void }) {
+function valuesOf(quota: Quota | null) {
   const inGib = (limitMib?: number | null) => (limitMib ? String(limitMib / 1024) : "");
+  return {
+    vcpus: String(quota?.vcpus ?? ""),
+    memory: inGib(quota?.memory_mib),
+    storage: inGib(quota?.storage_mib),
+  };
+}
+
+function limitsOf({ vcpus, memory, storage }: ReturnType<typeof valuesOf>) {
+  return {
+    vcpus: vcpus === "" ? null : Number(vcpus),
+    memory_mib: parseMib(memory, "GiB"),
+    storage_mib: parseMib(storage, "GiB"),
+  };
+}
+
+/** `quota` is null for a new quota. Its empty fields are not sent, because the team may have a quota already. */
+function LimitsDialog({ quota, onClose }: { quota: Quota | null; onClose: () => void }) {
   const [label, setLabel] = useState(quota?.label ?? "");
-  const [vcpus, setVcpus] = useState(String(quota?.vcpus ?? ""));
-  const [memory, setMemory] = useState(inGib(quota?.memory_mib));
-  const [storage, setStorage] = useState(inGib(quota?.storage_mib));
+  const { values, field, changes, save } = useEdit(quota, {
+    reread: async (_, signal) =>
+      entryOf(await readAll("/quotas", consistently(signal)), (each) => each.label === label),
+    valuesOf,
+    changeOf: byField(limitsOf),
+  });
+  const isKnown = useLive(quotas).value?.some((each) => each.label === label) ?? false;
   const problemOf = (size: string) =>
     size !== "" && parseMib(size, "GiB") === null ? "Enter a size such as 64 or 1.5T, or nothing." : "";
   const submit = async () => {
-    const body = {
-      label,
-      vcpus: vcpus === "" ? null : Number(vcpus),
-      memory_mib: parseMib(memory, "GiB"),
-      storage_mib: parseMib(storage, "GiB"),
-    };
-    await change("POST", "/quotas", { body });
+    const send = (limits: typeof changes) => change("POST", "/quotas", { body: { label, ...limits } });
+    await (quota ? save(send) : send(changes));
     touch("cluster/");
   };
-  const ofVms = "Stopped VMs count too. Leave empty for no limit";
+  const empty = !quota && isKnown ? "Leave empty to keep the team's limit" : "Leave empty for no limit";
+  const ofVms = `Stopped VMs count too. ${empty}`;
   return (
     <FormDialog
       title={quota ? `Quota of ${label}` : "New quota"}
@@ -126,20 +144,13 @@ function LimitsDialog({ quota, onClose }: { quota: Quota | null; onClose: () => 
       {!quota && (
         <LabelField label="Team" hint="A label such as team=web" value={label} onValue={setLabel} required />
       )}
-      <TextField label="vCPUs" hint={ofVms} type="number" min={1} value={vcpus} onValue={setVcpus} />
-      <TextField
-        label="Memory, GiB"
-        hint={ofVms}
-        problem={problemOf(memory)}
-        value={memory}
-        onValue={setMemory}
-      />
+      <TextField label="vCPUs" hint={ofVms} type="number" min={1} {...field("vcpus")} />
+      <TextField label="Memory, GiB" hint={ofVms} problem={problemOf(values.memory)} {...field("memory")} />
       <TextField
         label="Storage, GiB"
-        hint="Provisioned size of volumes and snapshots. Leave empty for no limit"
-        problem={problemOf(storage)}
-        value={storage}
-        onValue={setStorage}
+        hint={`Provisioned size of volumes and snapshots. ${empty}`}
+        problem={problemOf(values.storage)}
+        {...field("storage")}
       />
     </FormDialog>
   );

@@ -1,13 +1,15 @@
 import { useState } from "preact/hooks";
 
-import { change } from "../../api/client";
+import { change, read } from "../../api/client";
 import { touch, useLive } from "../../api/live";
 import { session } from "../../api/session";
 import { users } from "../../api/sources";
 import type { RoleBinding, User } from "../../api/types";
+import { edited } from "../../lib/edit";
 import { Button } from "../../parts/button";
 import { Confirm } from "../../parts/confirm";
 import { FormDialog } from "../../parts/dialog";
+import { useEdit } from "../../parts/edit";
 import { Check, TextField } from "../../parts/field";
 import { Loaded } from "../../parts/loaded";
 import { Panel } from "../../parts/panel";
@@ -137,26 +139,31 @@ function CreateDialog({ onClose }: { onClose: () => void }) {
 }
 
 function ChangeDialog({ user, onClose }: { user: User; onClose: () => void }) {
-  const [password, setPassword] = useState("");
-  const [roles, setRoles] = useState(user.roles);
-  const [isDisabled, setDisabled] = useState(user.disabled);
+  const path = { user: user.name };
+  const { values, field, save } = useEdit(user, {
+    reread: (_, signal) => read("/users/{user}", { path, signal }),
+    valuesOf: ({ roles, disabled }) => ({ roles, disabled, password: "" }),
+    changeOf: edited,
+  });
   const submit = async () => {
-    const body = { roles, disabled: isDisabled, ...(password && { password }) };
-    await change("PATCH", "/users/{user}", { path: { user: user.name }, body });
+    await save((body, ifMatch) => change("PATCH", "/users/{user}", { path, body, ifMatch }));
     touch("user/", "token/");
     say(`User ${user.name} updated`);
   };
   return (
     <FormDialog title={`User ${user.name}`} submit="Save" onSubmit={submit} onClose={onClose}>
-      <RolesField roles={roles} setRoles={setRoles} none="A user without a role has no permissions." />
+      <RolesField
+        roles={values.roles}
+        setRoles={field("roles").onValue}
+        none="A user without a role has no permissions."
+      />
       <TextField
         {...PASSWORD}
         label="New password"
         hint="Leave empty to keep the current one. A change ends all sessions"
-        value={password}
-        onValue={setPassword}
+        {...field("password")}
       />
-      <Check checked={isDisabled} onValue={setDisabled}>
+      <Check checked={values.disabled} onValue={field("disabled").onValue}>
         Disabled: the user's password and tokens are rejected
       </Check>
     </FormDialog>

@@ -1,18 +1,19 @@
 // Lists and edits backup policies.
 
-import { change } from "../../api/client";
+import { change, readAll } from "../../api/client";
+import { consistently, entryOf } from "../../api/current";
 import { touch, useLive } from "../../api/live";
 import { forbidden } from "../../api/session";
 import { backupPolicies, backupStores } from "../../api/sources";
 import type { BackupPolicy, FreezePolicy } from "../../api/types";
-import { retentionForm, retentionOf, retentionText } from "../../lib/backups";
+import { PERIODS, retentionForm, retentionOf, retentionText } from "../../lib/backups";
 import { listed } from "../../lib/labels";
 import { Confirm } from "../../parts/confirm";
 import { FormDialog } from "../../parts/dialog";
 import { DialogButton } from "../../parts/dialog-button";
+import { byField, useEdit } from "../../parts/edit";
 import { Check, Choice, NameField, TextField } from "../../parts/field";
 import { Folded } from "../../parts/folded";
-import { useForm } from "../../parts/form";
 import { LabelsField } from "../../parts/labels-field";
 import { LiveTable } from "../../parts/live-table";
 import { Panel } from "../../parts/panel";
@@ -25,6 +26,8 @@ const FREEZING: readonly (readonly [FreezePolicy, string])[] = [
   ["require", "always, or fail the backup"],
   ["never", "never"],
 ];
+
+const NOTHING_KEPT = Object.fromEntries(PERIODS.map((period) => [period, 0]));
 
 export function PoliciesPanel() {
   const live = useLive(backupPolicies);
@@ -107,8 +110,8 @@ interface PolicyDialogProps {
   onClose: () => void;
 }
 
-function PolicyDialog({ policy, stores, onClose }: PolicyDialogProps) {
-  const { values, field, update } = useForm({
+function valuesOf(policy: BackupPolicy | null, stores: string[]) {
+  return {
     name: policy?.name ?? "",
     store: policy?.store ?? stores[0] ?? "",
     labels: policy?.labels ?? [],
@@ -122,26 +125,39 @@ function PolicyDialog({ policy, stores, onClose }: PolicyDialogProps) {
     verifyDays: String(policy ? (policy.verify_days ?? 0) : 30),
     auditDays: String(policy ? (policy.audit_days ?? 0) : 30),
     paused: policy?.paused ?? false,
+  };
+}
+
+function bodyOf(values: ReturnType<typeof valuesOf>) {
+  return {
+    store: values.store,
+    labels: values.labels,
+    times: listed(values.times),
+    days: values.days.length === WEEKDAYS.length ? [] : values.days,
+    time_zone: values.timeZone,
+    // The counts replace each other as a whole. With all of them, any two edits of the retention conflict.
+    keep: { ...NOTHING_KEPT, ...retentionOf(values.keep) },
+    freeze: values.freeze,
+    concurrency: Number(values.concurrency),
+    bandwidth_mib_s: Number(values.bandwidth),
+    verify_days: Number(values.verifyDays),
+    audit_days: Number(values.auditDays),
+    paused: values.paused,
+  };
+}
+
+function PolicyDialog({ policy, stores, onClose }: PolicyDialogProps) {
+  const { values, field, update, save } = useEdit(policy, {
+    reread: async (_, signal) =>
+      entryOf(await readAll("/backup-policies", consistently(signal)), ({ name }) => name === policy?.name),
+    valuesOf: (shown) => valuesOf(shown, stores),
+    changeOf: byField(bodyOf),
   });
   const keep = retentionOf(values.keep);
   const submit = async () => {
     const path = { policy: values.name };
-    const body = {
-      store: values.store,
-      labels: values.labels,
-      times: listed(values.times),
-      days: values.days.length === WEEKDAYS.length ? [] : values.days,
-      time_zone: values.timeZone,
-      keep,
-      freeze: values.freeze,
-      concurrency: Number(values.concurrency),
-      bandwidth_mib_s: Number(values.bandwidth),
-      verify_days: Number(values.verifyDays),
-      audit_days: Number(values.auditDays),
-      paused: values.paused,
-    };
-    if (policy) await change("PATCH", "/backup-policies/{policy}", { path, body });
-    else await change("POST", "/backup-policies/{policy}", { path, body });
+    if (policy) await save((body) => change("PATCH", "/backup-policies/{policy}", { path, body }));
+    else await change("POST", "/backup-policies/{policy}", { path, body: bodyOf(values) });
     touch("backup-policy/");
   };
   const count = { type: "number", min: 0, required: true } as const;

@@ -2,7 +2,8 @@
 
 import { useState } from "preact/hooks";
 
-import { change } from "../../api/client";
+import { change, readAll } from "../../api/client";
+import { consistently, entryOf } from "../../api/current";
 import { ApiError } from "../../api/errors";
 import { touch } from "../../api/live";
 import type { BackupStore } from "../../api/types";
@@ -10,9 +11,9 @@ import { newRecoveryKey, parseRecoveryKey } from "../../lib/backups";
 import { download } from "../../lib/download";
 import { Button } from "../../parts/button";
 import { FormDialog } from "../../parts/dialog";
+import { byField, useEdit } from "../../parts/edit";
 import { Check, Choice, FileField, NameField, TextArea, TextField } from "../../parts/field";
 import { Folded } from "../../parts/folded";
-import { useForm } from "../../parts/form";
 import { Notice } from "../../parts/notice";
 import { sayError } from "../../parts/toasts";
 
@@ -22,15 +23,11 @@ async function keyIn(file: File | null): Promise<string> {
   throw new ApiError("The file is not a recovery key, expected 64 hexadecimal digits", "invalid_argument");
 }
 
-/** `store` is null for a new store. */
-export function StoreDialog({ store, onClose }: { store: BackupStore | null; onClose: () => void }) {
-  const before = {
+function valuesOf(store: BackupStore | null) {
+  return {
     readOnly: store?.read_only ?? false,
     expiryDays: String(store?.expire_deleted_days ?? 0),
     totalBandwidth: String(store?.total_bandwidth_kib_s ?? 0),
-  };
-  const { values, field, update } = useForm({
-    ...before,
     name: store?.name ?? "",
     url: store?.url ?? "",
     user: "",
@@ -43,41 +40,63 @@ export function StoreDialog({ store, onClose }: { store: BackupStore | null; onC
     bandwidth: String(store?.bandwidth_mib_s ?? 0),
     clusterMinutes: String(store ? (store.cluster_backup_minutes ?? 0) : 60),
     keySource: "new",
+  };
+}
+
+type Values = ReturnType<typeof valuesOf>;
+
+const hasServer = ({ url }: Values) => /^(s3|rest):/.test(url.trim());
+const hasCredentials = (values: Values) =>
+  hasServer(values) && values.user + values.secret + values.region !== "";
+
+function bodyOf(values: Values) {
+  const { user, secret, region } = values;
+  return {
+    url: values.url.trim(),
+    ca_pem: values.ca,
+    append_only: values.appendOnly,
+    object_lock_days: Number(values.lockDays),
+    concurrency: Number(values.concurrency),
+    bandwidth_mib_s: Number(values.bandwidth),
+    cluster_backup_minutes: Number(values.clusterMinutes),
+    read_only: values.readOnly,
+    expire_deleted_days: Number(values.expiryDays),
+    total_bandwidth_kib_s: Number(values.totalBandwidth),
+    ...(hasCredentials(values) && { credentials: { user, secret, region: region.trim() } }),
+  };
+}
+
+/** `store` is null for a new store. */
+export function StoreDialog({ store, onClose }: { store: BackupStore | null; onClose: () => void }) {
+  const { values, field, update, changes, save } = useEdit(store, {
+    reread: async (_, signal) =>
+      entryOf(await readAll("/backup-stores", consistently(signal)), ({ name }) => name === store?.name),
+    valuesOf,
+    changeOf: byField(bodyOf),
   });
   const [newKey] = useState(newRecoveryKey);
   const [isSaved, setSaved] = useState(false);
   const [keyFile, setKeyFile] = useState<File | null>(null);
   const usesNewKey = !store && values.keySource === "new";
-  const hasServer = /^(s3|rest):/.test(values.url.trim());
-  const { user, secret, region, readOnly, expiryDays, totalBandwidth } = values;
-  const hasCredentials = hasServer && user + secret + region !== "";
   const saveKey = () => {
     download(`${values.name || "drover"}-recovery.key`, new Blob([`${newKey}\n`]));
     setSaved(true);
   };
-  const submit = async () => {
-    const path = { store: values.name };
-    const body = {
-      url: values.url.trim(),
-      ca_pem: values.ca,
-      append_only: values.appendOnly,
-      object_lock_days: Number(values.lockDays),
-      concurrency: Number(values.concurrency),
-      bandwidth_mib_s: Number(values.bandwidth),
-      cluster_backup_minutes: Number(values.clusterMinutes),
-      ...(hasCredentials && { credentials: { user, secret, region: region.trim() } }),
-      ...(!store && { recovery_key: usesNewKey ? newKey : await keyIn(keyFile) }),
-      ...(!store && !usesNewKey && { must_exist: true }),
-      // Send these only if they have changed, because a cluster below feature level 4 refuses them.
-      ...(readOnly !== before.readOnly && { read_only: readOnly }),
-      ...(expiryDays !== before.expiryDays && { expire_deleted_days: Number(expiryDays) }),
-      ...(totalBandwidth !== before.totalBandwidth && { total_bandwidth_kib_s: Number(totalBandwidth) }),
-    };
-    const { warnings } = store
-      ? await change("PATCH", "/backup-stores/{store}", { path, body })
-      : await change("POST", "/backup-stores/{store}", { path, body });
+  const warn = ({ warnings }: BackupStore) => {
     for (const { message, code } of warnings)
       sayError(new ApiError(`Saved with a warning: ${message}`, code));
+  };
+  const path = { store: values.name };
+  const add = async () => {
+    // The form has the cluster's defaults. They are not sent, because older feature levels refuse some of the fields.
+    const key = usesNewKey
+      ? { recovery_key: newKey }
+      : { recovery_key: await keyIn(keyFile), must_exist: true };
+    warn(await change("POST", "/backup-stores/{store}", { path, body: { ...changes, ...key } }));
+  };
+  const submit = async () => {
+    if (store) await save((body) => change("PATCH", "/backup-stores/{store}", { path, body }).then(warn));
+    else await add();
     touch("backup-store/", "backups/");
   };
   const count = { type: "number", min: 0, required: true } as const;
@@ -96,19 +115,19 @@ export function StoreDialog({ store, onClose }: { store: BackupStore | null; onC
         required
         {...field("url")}
       />
-      {hasServer && (
+      {hasServer(values) && (
         <>
           <TextField
             label="Access key or user"
             hint={store && "Leave empty to keep the credentials and the region"}
-            required={hasCredentials}
+            required={hasCredentials(values)}
             {...field("user")}
           />
           <TextField
             label="Secret key or password"
             type="password"
             autocomplete="new-password"
-            required={hasCredentials}
+            required={hasCredentials(values)}
             {...field("secret")}
           />
           <TextField label="S3 region" placeholder="us-east-1" {...field("region")} />
@@ -134,7 +153,7 @@ export function StoreDialog({ store, onClose }: { store: BackupStore | null; onC
         <Check checked={values.appendOnly} onValue={(appendOnly) => update({ appendOnly })}>
           The server is append-only, and its owner prunes
         </Check>
-        <Check checked={readOnly} onValue={(checked) => update({ readOnly: checked })}>
+        <Check checked={values.readOnly} onValue={(checked) => update({ readOnly: checked })}>
           Read-only: the cluster only lists, verifies and restores
         </Check>
         <TextField

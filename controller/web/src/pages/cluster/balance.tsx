@@ -24,7 +24,10 @@ async function apply(moves: readonly BalanceMove[], task: Task): Promise<void> {
       throw new ApiError(`Balancing stopped at ${vm}, which has left ${from}; check the new plan`, "changed");
     }
     begin(task, `Migrating ${vm} to ${to}`);
-    const { id } = await change("POST", "/migrations", { body: { vm, to, balancing: true } });
+    const { id } = await change("POST", "/migrations", {
+      body: { vm, to, balancing: true },
+      signal: task.signal,
+    });
     const ended = await poll(
       task,
       () => read("/migrations/{id}", { path: { id } }),

@@ -1,19 +1,18 @@
-import { useState } from "preact/hooks";
-
-import { change } from "../../api/client";
+import { change, read } from "../../api/client";
 import { touch, useLive } from "../../api/live";
 import { forbidden } from "../../api/session";
 import { policy as policySource } from "../../api/sources";
 import type { Policy } from "../../api/types";
 import { FormDialog } from "../../parts/dialog";
 import { DialogButton } from "../../parts/dialog-button";
+import { byField, useEdit } from "../../parts/edit";
 import { Check, TextField } from "../../parts/field";
 import { Loaded } from "../../parts/loaded";
 import { Facts, Panel } from "../../parts/panel";
 
 export function PolicyPanel() {
   const live = useLive(policySource);
-  const { value, etag } = live;
+  const { value } = live;
   return (
     <Panel
       title="Policy"
@@ -22,7 +21,7 @@ export function PolicyPanel() {
           <DialogButton
             little
             why={forbidden("admin")}
-            dialog={(close) => <PolicyDialog policy={value} etag={etag} onClose={close} />}
+            dialog={(close) => <PolicyDialog policy={value} onClose={close} />}
           >
             Change the policy
           </DialogButton>
@@ -44,24 +43,22 @@ export function PolicyPanel() {
   );
 }
 
-function PolicyDialog({
-  policy,
-  etag,
-  onClose,
-}: {
-  policy: Policy;
-  etag: string | null;
-  onClose: () => void;
-}) {
-  const [ifMatch] = useState(etag);
-  const [failures, setFailures] = useState(String(policy.failures_to_tolerate));
-  const [enforce, setEnforce] = useState(policy.enforce);
-  const [balance, setBalance] = useState(policy.balance);
+function valuesOf({ failures_to_tolerate, enforce, balance }: Policy) {
+  return { failures: String(failures_to_tolerate), enforce, balance };
+}
+
+function bodyOf({ failures, ...switches }: ReturnType<typeof valuesOf>) {
+  return { failures_to_tolerate: Number(failures), ...switches };
+}
+
+function PolicyDialog({ policy, onClose }: { policy: Policy; onClose: () => void }) {
+  const { values, field, save } = useEdit(policy, {
+    reread: (_, signal) => read("/cluster/policy", { signal }),
+    valuesOf,
+    changeOf: byField(bodyOf),
+  });
   const submit = async () => {
-    await change("PATCH", "/cluster/policy", {
-      body: { failures_to_tolerate: Number(failures), enforce, balance },
-      ifMatch,
-    });
+    await save((body, ifMatch) => change("PATCH", "/cluster/policy", { body, ifMatch }));
     touch("cluster/");
   };
   return (
@@ -72,14 +69,13 @@ function PolicyDialog({
         type="number"
         min={0}
         max={16}
-        value={failures}
-        onValue={setFailures}
+        {...field("failures")}
         required
       />
-      <Check checked={enforce} onValue={setEnforce}>
+      <Check checked={values.enforce} onValue={field("enforce").onValue}>
         Refuse starts, resizes and drains that would violate this
       </Check>
-      <Check checked={balance} onValue={setBalance}>
+      <Check checked={values.balance} onValue={field("balance").onValue}>
         Balance the hosts automatically
       </Check>
     </FormDialog>

@@ -1,14 +1,15 @@
-import { useState } from "preact/hooks";
-
 import { change } from "../../api/client";
+import { currentCluster } from "../../api/current";
 import { touch, useLive } from "../../api/live";
 import { forbidden } from "../../api/session";
 import { clusterStatus } from "../../api/sources";
 import type { Cluster } from "../../api/types";
+import { edited } from "../../lib/edit";
 import { span } from "../../lib/format";
 import { policyChange, policyForm, policyInWords } from "../../lib/migration-policy";
 import { FormDialog } from "../../parts/dialog";
 import { DialogButton } from "../../parts/dialog-button";
+import { useEdit } from "../../parts/edit";
 import { Check, TextField } from "../../parts/field";
 import { Folded } from "../../parts/folded";
 import { Loaded } from "../../parts/loaded";
@@ -55,29 +56,43 @@ export function SettingsPanel() {
   );
 }
 
+function valuesOf({ settings, feature_level }: Cluster) {
+  return {
+    lease: String(settings.lease_ms),
+    fence: String(settings.fence_after_ms),
+    delay: String(settings.start_delay_ms),
+    teamImages: settings.team_images,
+    trashHours: String(settings.trash_retention_ms / HOUR_MS),
+    policy: policyForm(settings.migration_policy),
+    held: feature_level?.held ?? false,
+  };
+}
+
+function bodyOf(values: ReturnType<typeof valuesOf>) {
+  return {
+    lease_ms: Number(values.lease),
+    fence_after_ms: Number(values.fence),
+    start_delay_ms: Number(values.delay),
+    team_images: values.teamImages,
+    trash_retention_ms: Math.round(Number(values.trashHours) * HOUR_MS),
+    held: values.held,
+  };
+}
+
 function SettingsDialog({ cluster, onClose }: { cluster: Cluster; onClose: () => void }) {
-  // Only edited values are sent, so that concurrent changes are not overwritten.
-  const [{ settings, feature_level }] = useState(cluster);
-  const wasHeld = feature_level?.held ?? false;
-  const [lease, setLease] = useState(String(settings.lease_ms));
-  const [fence, setFence] = useState(String(settings.fence_after_ms));
-  const [delay, setDelay] = useState(String(settings.start_delay_ms));
-  const [teamImages, setTeamImages] = useState(settings.team_images);
-  const trashHours = String(settings.trash_retention_ms / HOUR_MS);
-  const [trash, setTrash] = useState(trashHours);
-  const [policy, setPolicy] = useState(policyForm(settings.migration_policy));
-  const [held, setHeld] = useState(wasHeld);
+  const { values, field, changes, save } = useEdit(cluster, {
+    reread: currentCluster,
+    valuesOf,
+    changeOf: (before, after, { settings }) => ({
+      ...edited(bodyOf(before), bodyOf(after)),
+      ...policyChange(settings.migration_policy, after.policy),
+    }),
+  });
   const submit = async () => {
-    const body = {
-      ...(Number(lease) !== settings.lease_ms && { lease_ms: Number(lease) }),
-      ...(Number(fence) !== settings.fence_after_ms && { fence_after_ms: Number(fence) }),
-      ...(Number(delay) !== settings.start_delay_ms && { start_delay_ms: Number(delay) }),
-      ...(teamImages !== settings.team_images && { team_images: teamImages }),
-      ...(trash !== trashHours && { trash_retention_ms: Math.round(Number(trash) * HOUR_MS) }),
-      ...policyChange(settings.migration_policy, policy),
-    };
-    if (Object.keys(body).length > 0) await change("PATCH", "/cluster/settings", { body });
-    if (held !== wasHeld) await change("PATCH", "/cluster/feature-level", { body: { held } });
+    await save(async ({ held, ...body }) => {
+      if (Object.keys(body).length > 0) await change("PATCH", "/cluster/settings", { body });
+      if (held !== undefined) await change("PATCH", "/cluster/feature-level", { body: { held } });
+    });
     touch("cluster/");
   };
   return (
@@ -87,8 +102,7 @@ function SettingsDialog({ cluster, onClose }: { cluster: Cluster; onClose: () =>
         hint="2000 to 30000; below 3500 all hosts need witnesses. Highly available guests run this long without controllers and witnesses; a longer lease delays failover"
         type="number"
         min={1}
-        value={lease}
-        onValue={setLease}
+        {...field("lease")}
         required
       />
       <TextField
@@ -96,8 +110,7 @@ function SettingsDialog({ cluster, onClose }: { cluster: Cluster; onClose: () =>
         hint="10000 to 86400000, or 0 for never. Their highly available VMs restart on other hosts, even if the guests are healthy"
         type="number"
         min={0}
-        value={fence}
-        onValue={setFence}
+        {...field("fence")}
         required
       />
       <TextField
@@ -105,8 +118,7 @@ function SettingsDialog({ cluster, onClose }: { cluster: Cluster; onClose: () =>
         hint="Between VMs of different priorities, after a power cut or a cluster shutdown"
         type="number"
         min={0}
-        value={delay}
-        onValue={setDelay}
+        {...field("delay")}
         required
       />
       <TextField
@@ -115,20 +127,19 @@ function SettingsDialog({ cluster, onClose }: { cluster: Cluster; onClose: () =>
         type="number"
         min={0}
         step="any"
-        value={trash}
-        onValue={setTrash}
+        {...field("trashHours")}
         required
       />
       <Folded title="Migration policy">
-        <MigrationPolicyFields value={policy} onValue={setPolicy} inherited="default" />
+        <MigrationPolicyFields {...field("policy")} inherited="default" />
       </Folded>
-      <Check checked={teamImages} onValue={setTeamImages}>
+      <Check checked={values.teamImages} onValue={field("teamImages").onValue}>
         Let teams use, and so read, images that are not published to them
       </Check>
-      <Check checked={held} onValue={setHeld}>
+      <Check checked={values.held} onValue={field("held").onValue}>
         Hold the feature level, so that an upgrade can be rolled back
       </Check>
-      {wasHeld && !held && (
+      {changes.held === false && (
         <Notice tone="warn">Once the level has risen, older controllers cannot run this cluster.</Notice>
       )}
     </FormDialog>

@@ -1,9 +1,10 @@
-import { useState } from "preact/hooks";
-
-import { change } from "../../api/client";
+import { change, read } from "../../api/client";
 import { touch } from "../../api/live";
 import type { WitnessChoice } from "../../api/types";
+import { edited } from "../../lib/edit";
+import { words } from "../../lib/labels";
 import { FormDialog } from "../../parts/dialog";
+import { useEdit } from "../../parts/edit";
 import { Choice, TextField } from "../../parts/field";
 
 const MODES = [
@@ -22,23 +23,36 @@ const HINTS: Record<Mode, string> = {
   none: "Highly available guests pause without the controllers, and restart elsewhere if their agent stops",
 };
 
+function valuesOf({ mode, hosts }: WitnessChoice) {
+  return { mode: mode === "inherited" ? "hosts" : mode, names: hosts.join(", ") } as const;
+}
+
 export function WitnessDialog({ choice, onClose }: { choice: WitnessChoice; onClose: () => void }) {
-  const [mode, setMode] = useState<Mode>(choice.mode === "inherited" ? "hosts" : choice.mode);
-  const [names, setNames] = useState(choice.hosts.join(", "));
+  const { values, field, save } = useEdit(choice, {
+    reread: async (opened, signal) => {
+      const { availability } = (await read("/cluster", { signal })).value;
+      return { value: availability?.witness_choice ?? opened, etag: null };
+    },
+    valuesOf,
+    // The form shows an inherited choice as "hosts", and saving it makes that a choice.
+    changeOf: (_, { mode, names }, opened) => {
+      const witnesses = { mode, hosts: mode === "named" ? words(names) : [] };
+      return Object.keys(edited(opened, witnesses)).length > 0 ? { witnesses } : {};
+    },
+  });
+  const { mode } = values;
   const submit = async () => {
-    const hosts = mode === "named" ? names.split(/[\s,]+/).filter((name) => name !== "") : [];
-    await change("PATCH", "/cluster/settings", { body: { witnesses: { mode, hosts } } });
+    await save((body) => change("PATCH", "/cluster/settings", { body }));
     touch("cluster/");
   };
   return (
     <FormDialog title="Choose the witnesses" submit="Save" onSubmit={submit} onClose={onClose}>
-      <Choice label="Witness mode" hint={HINTS[mode]} value={mode} onValue={setMode} options={MODES} />
+      <Choice label="Witness mode" hint={HINTS[mode]} {...field("mode")} options={MODES} />
       {mode === "named" && (
         <TextField
           label="Host names"
           hint="One, three or five, separated by commas"
-          value={names}
-          onValue={setNames}
+          {...field("names")}
           required
         />
       )}

@@ -1,6 +1,4 @@
-import { useState } from "preact/hooks";
-
-import { change } from "../../api/client";
+import { change, read } from "../../api/client";
 import { touch } from "../../api/live";
 import type { FirewallPolicy } from "../../api/types";
 import { type DirectionForm, directionForm, NEW_PEER, rulesOf } from "../../lib/firewall";
@@ -8,32 +6,43 @@ import { words } from "../../lib/labels";
 import { at } from "../../lib/path";
 import { navigate } from "../../lib/router";
 import { FormDialog } from "../../parts/dialog";
+import { byField, useEdit } from "../../parts/edit";
 import { Check, NameField, TextField } from "../../parts/field";
-import { useForm } from "../../parts/form";
 import { LabelsField } from "../../parts/labels-field";
 import { ListField } from "../../parts/list-field";
 import { PeersField } from "./peers-field";
 
-/** Creates a policy if `policy` is null. */
-export function PolicyDialog({ policy, onClose }: { policy: FirewallPolicy | null; onClose: () => void }) {
-  // Keep the revision from when the form opened, because `policy` is updated live.
-  const [revision] = useState(policy?.revision ?? null);
-  const { values, field } = useForm({
+function valuesOf(policy: FirewallPolicy | null) {
+  return {
     name: policy?.name ?? "",
     vms: words(policy?.vms ?? ""),
     inbound: directionForm(policy ? policy.inbound : []),
     outbound: directionForm(policy?.outbound ?? null),
+  };
+}
+
+function contentOf({ vms, inbound, outbound }: ReturnType<typeof valuesOf>) {
+  return { vms: vms.join(","), inbound: rulesOf(inbound), outbound: rulesOf(outbound) };
+}
+
+/** Creates a policy if `policy` is null. */
+export function PolicyDialog({ policy, onClose }: { policy: FirewallPolicy | null; onClose: () => void }) {
+  const path = { firewall: policy?.name ?? "" };
+  const { values, field, save } = useEdit(policy, {
+    reread: (_, signal) => read("/firewall-policies/{firewall}", { path, signal }),
+    valuesOf,
+    changeOf: byField(contentOf),
   });
-  const { name, vms, inbound, outbound } = values;
+  const { name, inbound, outbound } = values;
   const submit = async () => {
-    const content = { vms: vms.join(","), inbound: rulesOf(inbound), outbound: rulesOf(outbound) };
     if (policy) {
-      await change("POST", "/firewall-policies/{firewall}/replace", {
-        path: { firewall: name },
-        body: { ...content, revision },
+      // A policy is replaced as a whole, so the other fields come from its current revision.
+      await save((changes, _, current) => {
+        const body = { ...contentOf(valuesOf(current)), ...changes, revision: current?.revision ?? null };
+        return change("POST", "/firewall-policies/{firewall}/replace", { path, body });
       });
     } else {
-      await change("POST", "/firewall-policies", { body: { name, ...content } });
+      await change("POST", "/firewall-policies", { body: { name, ...contentOf(values) } });
       navigate(at`/firewall/${name}`);
     }
     touch(`firewall/${name}`);

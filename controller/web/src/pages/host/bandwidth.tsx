@@ -1,11 +1,13 @@
 import { useState } from "preact/hooks";
 
 import { change } from "../../api/client";
+import { currentHost } from "../../api/current";
 import { touch } from "../../api/live";
 import { forbidden } from "../../api/session";
 import type { Host } from "../../api/types";
 import { Button } from "../../parts/button";
 import { FormDialog } from "../../parts/dialog";
+import { byField, useEdit } from "../../parts/edit";
 import { TextField } from "../../parts/field";
 
 export function BandwidthButton({ host }: { host: Host }) {
@@ -21,12 +23,19 @@ export function BandwidthButton({ host }: { host: Host }) {
 }
 
 function BandwidthDialog({ host, onClose }: { host: Host; onClose: () => void }) {
-  const [text, setText] = useState(String(host.migration_bandwidth_mib_s ?? ""));
+  const { field, save } = useEdit(host, {
+    reread: currentHost,
+    valuesOf: (shown) => ({ text: String(shown.migration_bandwidth_mib_s ?? "") }),
+    changeOf: byField(({ text }: { text: string }) => ({ bandwidth_mib_s: Number(text) })),
+  });
   const submit = async () => {
-    await change("POST", "/hosts/{host}/migration-bandwidth", {
-      path: { host: host.name },
-      body: { bandwidth_mib_s: Number(text) },
-    });
+    await save(({ bandwidth_mib_s = 0 }, ifMatch) =>
+      change("POST", "/hosts/{host}/migration-bandwidth", {
+        path: { host: host.name },
+        body: { bandwidth_mib_s },
+        ifMatch,
+      }),
+    );
     touch(`host/${host.name}`);
   };
   return (
@@ -42,8 +51,7 @@ function BandwidthDialog({ host, onClose }: { host: Host; onClose: () => void })
         type="number"
         min={0}
         placeholder="no limit"
-        value={text}
-        onValue={setText}
+        {...field("text")}
       />
     </FormDialog>
   );

@@ -1,12 +1,12 @@
-import { useState } from "preact/hooks";
-
 import { change } from "../../api/client";
+import { currentHost } from "../../api/current";
 import { touch } from "../../api/live";
 import { forbidden } from "../../api/session";
 import type { Host } from "../../api/types";
 import { labelChange, listed } from "../../lib/labels";
 import { FormDialog } from "../../parts/dialog";
 import { DialogButton } from "../../parts/dialog-button";
+import { useEdit } from "../../parts/edit";
 import { TextField } from "../../parts/field";
 
 /** The bridges that the cluster has added to a host, such as `lan=br0`. */
@@ -24,12 +24,15 @@ export function BridgesButton({ host }: { host: Host }) {
 }
 
 function BridgesDialog({ host, onClose }: { host: Host; onClose: () => void }) {
-  const [before] = useState(addedBridges(host));
-  const [text, setText] = useState(before.join(", "));
+  const { field, save } = useEdit(host, {
+    reread: currentHost,
+    valuesOf: (shown) => ({ text: addedBridges(shown).join(", ") }),
+    changeOf: (before, after) => labelChange(listed(before.text), listed(after.text)),
+  });
   const submit = async () => {
-    const bridges = labelChange(before, listed(text));
-    if (Object.keys(bridges).length === 0) return;
-    await change("PATCH", "/hosts/{host}/bridges", { path: { host: host.name }, body: { bridges } });
+    await save((bridges, ifMatch) =>
+      change("PATCH", "/hosts/{host}/bridges", { path: { host: host.name }, body: { bridges }, ifMatch }),
+    );
     touch(`host/${host.name}`);
   };
   return (
@@ -38,8 +41,7 @@ function BridgesDialog({ host, onClose }: { host: Host; onClose: () => void }) {
       <TextField
         label="Added bridges"
         hint="Such as lan=br0, dmz=eth2: a network, and an existing bridge or an interface without addresses"
-        value={text}
-        onValue={setText}
+        {...field("text")}
       />
     </FormDialog>
   );

@@ -1,12 +1,14 @@
 import { useState } from "preact/hooks";
 
 import { change } from "../../api/client";
+import { currentHost } from "../../api/current";
 import { touch } from "../../api/live";
 import { forbidden } from "../../api/session";
 import type { Host } from "../../api/types";
 import { labelChange } from "../../lib/labels";
 import { Button } from "../../parts/button";
 import { FormDialog } from "../../parts/dialog";
+import { useEdit } from "../../parts/edit";
 import { LabelsField } from "../../parts/labels-field";
 
 export function LabelsButton({ host }: { host: Host }) {
@@ -22,12 +24,15 @@ export function LabelsButton({ host }: { host: Host }) {
 }
 
 function LabelsDialog({ host, onClose }: { host: Host; onClose: () => void }) {
-  const [labels, setLabels] = useState(host.labels);
+  const { field, save } = useEdit(host, {
+    reread: currentHost,
+    valuesOf: ({ labels }) => ({ labels }),
+    changeOf: (before, after) => labelChange(before.labels, after.labels),
+  });
   const submit = async () => {
-    await change("PATCH", "/hosts/{host}", {
-      path: { host: host.name },
-      body: { labels: labelChange(host.labels, labels) },
-    });
+    await save((labels, ifMatch) =>
+      change("PATCH", "/hosts/{host}", { path: { host: host.name }, body: { labels }, ifMatch }),
+    );
     touch(`host/${host.name}`);
   };
   return (
@@ -36,8 +41,7 @@ function LabelsDialog({ host, onClose }: { host: Host; onClose: () => void }) {
         of="hosts"
         label="Labels"
         hint="VMs with a rule “on KEY=VALUE” run only on hosts with the label"
-        value={labels}
-        onValue={setLabels}
+        {...field("labels")}
       />
     </FormDialog>
   );

@@ -1,6 +1,5 @@
-import { useState } from "preact/hooks";
-
 import { change } from "../../api/client";
+import { currentNetwork } from "../../api/current";
 import { touch, useLive } from "../../api/live";
 import { hosts } from "../../api/sources";
 import type { Network } from "../../api/types";
@@ -8,6 +7,7 @@ import { canIsolate, EMPTY_NETWORK, type NetworkForm, networkOf } from "../../li
 import { at } from "../../lib/path";
 import { navigate } from "../../lib/router";
 import { FormDialog } from "../../parts/dialog";
+import { byField, useEdit } from "../../parts/edit";
 import { Check, Choice, NameField, TextField } from "../../parts/field";
 import { Folded } from "../../parts/folded";
 import { type Form, useForm } from "../../parts/form";
@@ -81,30 +81,27 @@ export function CreateDialog({ onClose }: { onClose: () => void }) {
   );
 }
 
-export function ChangeDialog({
-  network,
-  etag,
-  onClose,
-}: {
-  network: Network;
-  etag: string | null;
-  onClose: () => void;
-}) {
+function addressesOf(values: NetworkForm) {
+  const { range = null, excluded = [], dns = [] } = networkOf(values);
+  return { range, excluded, dns };
+}
+
+export function ChangeDialog({ network, onClose }: { network: Network; onClose: () => void }) {
   const { name } = network;
-  const [ifMatch] = useState(etag);
-  const form = useForm({
-    ...EMPTY_NETWORK,
-    range: network.range ?? "",
-    excluded: network.excluded.join(", "),
-    dns: network.dns.join(", "),
+  const form = useEdit(network, {
+    reread: currentNetwork,
+    valuesOf: ({ range, excluded, dns }) => ({
+      ...EMPTY_NETWORK,
+      range: range ?? "",
+      excluded: excluded.join(", "),
+      dns: dns.join(", "),
+    }),
+    changeOf: byField(addressesOf),
   });
   const submit = async () => {
-    const { range = null, excluded = [], dns = [] } = networkOf(form.values);
-    await change("PATCH", "/networks/{network}", {
-      path: { network: name },
-      body: { range, excluded, dns },
-      ifMatch,
-    });
+    await form.save((body, ifMatch) =>
+      change("PATCH", "/networks/{network}", { path: { network: name }, body, ifMatch }),
+    );
     touch(`network/${name}`);
   };
   return (

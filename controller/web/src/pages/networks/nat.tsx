@@ -1,8 +1,7 @@
 // The gateway host, isolation, floating address and name resolution of a NAT network.
 
-import { useState } from "preact/hooks";
-
 import { change } from "../../api/client";
+import { currentNetwork } from "../../api/current";
 import { touch, useLive } from "../../api/live";
 import { forbidden } from "../../api/session";
 import { hosts } from "../../api/sources";
@@ -11,18 +10,17 @@ import { listed } from "../../lib/labels";
 import { Confirm } from "../../parts/confirm";
 import { FormDialog } from "../../parts/dialog";
 import { DialogButton } from "../../parts/dialog-button";
+import { byField, useEdit } from "../../parts/edit";
 import { Check, type CheckProps, Choice, type ChoiceProps, TextField } from "../../parts/field";
-import { useForm } from "../../parts/form";
 import { Facts, Panel } from "../../parts/panel";
 
 interface NatProps {
   network: Network;
-  etag: string | null;
 }
 
-export function NatPanel({ network, etag }: NatProps) {
+export function NatPanel({ network }: NatProps) {
   const { gateway_host, isolate, reachable, floating_address, resolves_names } = network;
-  const dialog = (close: () => void) => <NatDialog network={network} etag={etag} onClose={close} />;
+  const dialog = (close: () => void) => <NatDialog network={network} onClose={close} />;
   const button = (
     <DialogButton little why={forbidden("operator")} dialog={dialog}>
       Change NAT
@@ -91,31 +89,41 @@ export function IsolateCheck(props: Omit<CheckProps, "children">) {
   return <Check {...props}>Isolate VMs from private addresses, hosts, controllers and storage</Check>;
 }
 
-function NatDialog({ network, etag, onClose }: NatProps & { onClose: () => void }) {
-  const { name } = network;
-  const [ifMatch] = useState(etag);
-  const { values, field } = useForm({
+function valuesOf(network: Network) {
+  return {
+    host: network.preferred_gateway_host ?? "",
     isolate: network.isolate,
     reachable: network.reachable.join(", "),
     floating_address: network.floating_address ?? "",
     resolves_names: network.resolves_names,
+  };
+}
+
+function bodyOf({ host, ...values }: ReturnType<typeof valuesOf>) {
+  return {
+    ...values,
+    preferred_gateway_host: host || null,
+    reachable: listed(values.reachable),
+    floating_address: values.floating_address.trim() || null,
+  };
+}
+
+function NatDialog({ network, onClose }: NatProps & { onClose: () => void }) {
+  const { name } = network;
+  const { values, field, save } = useEdit(network, {
+    reread: currentNetwork,
+    valuesOf,
+    changeOf: byField(bodyOf),
   });
-  const chosen = network.preferred_gateway_host ?? "";
-  const [host, setHost] = useState(chosen);
   const submit = async () => {
-    const body = {
-      ...values,
-      // Repeating the choice would move a gateway that has left its host.
-      ...(host !== chosen && { preferred_gateway_host: host || null }),
-      reachable: listed(values.reachable),
-      floating_address: values.floating_address.trim() || null,
-    };
-    await change("PATCH", "/networks/{network}", { path: { network: name }, body, ifMatch });
+    await save((body, ifMatch) =>
+      change("PATCH", "/networks/{network}", { path: { network: name }, body, ifMatch }),
+    );
     touch(`network/${name}`);
   };
   return (
     <FormDialog title={`NAT of ${name}`} submit="Save" onSubmit={submit} onClose={onClose}>
-      <GatewayHostChoice value={host} onValue={setHost} />
+      <GatewayHostChoice {...field("host")} />
       <IsolateCheck checked={values.isolate} onValue={field("isolate").onValue} />
       <TextField
         label="Still reachable"

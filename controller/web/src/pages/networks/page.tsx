@@ -32,14 +32,14 @@ export function NetworkPage({ name }: { name: string }) {
       title={name}
       parent={["/networks", "Networks"]}
       state={network && <NetworkStatus network={network} />}
-      actions={network && <Actions network={network} etag={live.etag} />}
+      actions={network && <Actions network={network} />}
     >
-      <Loaded live={live}>{(found) => <Details network={found} etag={live.etag} />}</Loaded>
+      <Loaded live={live}>{(found) => <Details network={found} />}</Loaded>
     </Page>
   );
 }
 
-function Actions({ network, etag }: { network: Network; etag: string | null }) {
+function Actions({ network }: { network: Network }) {
   const { name, subnet, vms } = network;
   const denied = forbidden("operator");
   const remove = async () => {
@@ -50,7 +50,7 @@ function Actions({ network, etag }: { network: Network; etag: string | null }) {
     <>
       <DialogButton
         why={denied ?? (subnet ? null : "The network has no subnet")}
-        dialog={(close) => <ChangeDialog network={network} etag={etag} onClose={close} />}
+        dialog={(close) => <ChangeDialog network={network} onClose={close} />}
       >
         Change addresses
       </DialogButton>
@@ -73,7 +73,7 @@ function Actions({ network, etag }: { network: Network; etag: string | null }) {
   );
 }
 
-function Details({ network, etag }: { network: Network; etag: string | null }) {
+function Details({ network }: { network: Network }) {
   const allowed = PERMISSIONS.filter(([key]) => network[key]).map(([, text]) => text);
   return (
     <>
@@ -108,7 +108,7 @@ function Details({ network, etag }: { network: Network; etag: string | null }) {
       </div>
       {network.nat && (
         <div class="columns">
-          <NatPanel network={network} etag={etag} />
+          <NatPanel network={network} />
           <ForwardsPanel network={network} />
         </div>
       )}

@@ -44,11 +44,12 @@ export async function createVm(plan: Plan, task: Task): Promise<void> {
 
 async function createAll(plan: Plan, operation: string | null, task: Task): Promise<void> {
   const { form, source, network, onImported } = plan;
+  const step = { operation, signal: task.signal };
   const created: string[] = [];
   try {
     if (network) {
       begin(task, "Creating the network");
-      await change("POST", "/networks", { body: network, operation });
+      await change("POST", "/networks", { body: network, ...step });
       created.push(`network ${network.name}`);
     }
     if (source && source.from !== "library") {
@@ -61,13 +62,13 @@ async function createAll(plan: Plan, operation: string | null, task: Task): Prom
       begin(task, "Creating the volume");
       await change("POST", "/volumes", {
         body: { ...volume, ...(form.team !== "" && { team: form.team }) },
-        operation,
+        ...step,
       });
       created.push(`volume ${volume.name}`);
       await copied(volume.name, task);
     }
     begin(task, "Creating the VM");
-    await change("POST", "/vms", { body: vmOf(form, image), operation });
+    await change("POST", "/vms", { body: vmOf(form, image), ...step });
   } catch (error) {
     if (operation === null && created.length > 0) {
       const cause = "The cluster cleans up only from feature level 3 on";

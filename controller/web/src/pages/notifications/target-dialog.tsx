@@ -1,12 +1,14 @@
-// Adds or changes a notification target. The cluster takes the shortened URL of a webhook as unchanged.
+// Adds or changes a notification target.
 
-import { change } from "../../api/client";
+import { change, readAll } from "../../api/client";
+import { consistently, entryOf } from "../../api/current";
 import { touch } from "../../api/live";
 import type { NotifyTarget } from "../../api/types";
 import { FormDialog } from "../../parts/dialog";
+import { byField, useEdit } from "../../parts/edit";
 import { Check, Choice, NameField, TextArea, TextField } from "../../parts/field";
 import { Folded } from "../../parts/folded";
-import { type Form, useForm } from "../../parts/form";
+import type { Form } from "../../parts/form";
 
 const MAILTO = /^mailto:/i;
 
@@ -87,12 +89,17 @@ function bodyOf(values: Values) {
 
 /** `target` is null for a new target. */
 export function TargetDialog({ target, onClose }: { target: NotifyTarget | null; onClose: () => void }) {
-  const form = useForm(valuesOf(target));
+  const form = useEdit(target, {
+    reread: async (_, signal) =>
+      entryOf(await readAll("/notify-targets", consistently(signal)), ({ name }) => name === target?.name),
+    valuesOf,
+    changeOf: byField(bodyOf),
+  });
   const { values, field } = form;
   const submit = async () => {
-    const [path, body] = [{ target: values.name }, bodyOf(values)];
-    if (target) await change("PATCH", "/notify-targets/{target}", { path, body });
-    else await change("POST", "/notify-targets/{target}", { path, body });
+    const path = { target: values.name };
+    if (target) await form.save((body) => change("PATCH", "/notify-targets/{target}", { path, body }));
+    else await change("POST", "/notify-targets/{target}", { path, body: bodyOf(values) });
     touch("notify/");
   };
   return (

@@ -3,6 +3,7 @@
 import { useState } from "preact/hooks";
 
 import { change } from "../../api/client";
+import { currentVm } from "../../api/current";
 import { touch, useLive } from "../../api/live";
 import { forbidden } from "../../api/session";
 import { images } from "../../api/sources";
@@ -13,6 +14,7 @@ import { imageNames } from "../../lib/images";
 import { useAction } from "../../parts/action";
 import { Button } from "../../parts/button";
 import { FormDialog } from "../../parts/dialog";
+import { useEdit } from "../../parts/edit";
 import { Choice, TextField } from "../../parts/field";
 import { Facts, Panel } from "../../parts/panel";
 import { say } from "../../parts/toasts";
@@ -23,8 +25,8 @@ interface DialogProps {
   onClose: () => void;
 }
 
-async function update(vm: Vm, body: VmChange, done: string): Promise<void> {
-  await change("PATCH", "/vms/{vm}", { path: { vm: vm.name }, body });
+async function update(vm: Vm, body: VmChange, done: string, ifMatch: string | null = null): Promise<void> {
+  await change("PATCH", "/vms/{vm}", { path: { vm: vm.name }, body, ifMatch });
   touch(`vm/${vm.name}`, "volume/");
   say(done);
 }
@@ -95,53 +97,47 @@ function InsertDialog({ vm, onClose }: DialogProps) {
 }
 
 function BootDialog({ vm, onClose }: DialogProps) {
-  const [before] = useState(() => bootFormOf(vm.spec));
-  const [form, setForm] = useState(before);
-  const changes = bootChangeOf(before, form);
+  const {
+    values: form,
+    field,
+    opened,
+    changes,
+    save,
+  } = useEdit(vm, {
+    reread: currentVm,
+    valuesOf: ({ spec }) => bootFormOf(spec),
+    changeOf: bootChangeOf,
+  });
   const isOperator = forbidden("operator", vm.spec.labels) === null;
   return (
     <FormDialog
       title={`Boot settings of ${vm.name}`}
       submit="Save"
       why={Object.keys(changes).length === 0 ? "No changes to save" : null}
-      onSubmit={() => update(vm, changes, `${vm.name} updated`)}
+      onSubmit={() => save((body, ifMatch) => update(vm, body, `${vm.name} updated`, ifMatch))}
       onClose={onClose}
     >
       {isOperator && isOff(vm) ? (
-        <Choice
-          label="Boot mode"
-          value={form.mode}
-          onValue={(mode) => setForm({ ...form, mode })}
-          options={BOOT_MODES}
-        />
+        <Choice label="Boot mode" {...field("mode")} options={BOOT_MODES} />
       ) : (
         <p class="muted small">An operator can change the boot mode while the VM is stopped.</p>
       )}
       {isOperator && form.mode !== "direct" && (
         <Choice
           label="Boot order"
-          value={form.order}
-          onValue={(order) => setForm({ ...form, order })}
+          {...field("order")}
           options={bootOrders(vm.spec.boot_order)}
           hint="Booting from the network needs UEFI"
         />
       )}
-      {isOperator && before.disk !== "" && (
+      {isOperator && opened.spec.boot_disk !== null && (
         <Choice
           label="Boot disk"
-          value={form.disk}
-          onValue={(disk) => setForm({ ...form, disk })}
+          {...field("disk")}
           options={vm.spec.disks.map(({ volume }) => [volume, volume] as const)}
         />
       )}
-      {form.mode !== "direct" && (
-        <Choice
-          label="Next boot"
-          value={form.once}
-          onValue={(once) => setForm({ ...form, once })}
-          options={NEXT_BOOTS}
-        />
-      )}
+      {form.mode !== "direct" && <Choice label="Next boot" {...field("once")} options={NEXT_BOOTS} />}
     </FormDialog>
   );
 }

@@ -1,13 +1,14 @@
 // The rate limits of a VM, and of its individual disks and NICs.
 
 import { change } from "../../api/client";
+import { currentVm } from "../../api/current";
 import { touch } from "../../api/live";
 import { forbidden } from "../../api/session";
 import type { IoLimits, Vm } from "../../api/types";
 import { FormDialog } from "../../parts/dialog";
 import { DialogButton } from "../../parts/dialog-button";
+import { byField, useEdit } from "../../parts/edit";
 import { TextField } from "../../parts/field";
-import { useForm } from "../../parts/form";
 import { Panel } from "../../parts/panel";
 import { say } from "../../parts/toasts";
 
@@ -62,7 +63,7 @@ export function IoLimitsPanel({ vm }: { vm: Vm }) {
                   look="quiet"
                   label={`Limit ${nameOf(row)}`}
                   why={forbidden("operator", row.device === null ? undefined : vm.spec.labels)}
-                  dialog={(close) => <LimitsDialog vm={vm.name} row={row} onClose={close} />}
+                  dialog={(close) => <LimitsDialog vm={vm} row={row} onClose={close} />}
                 >
                   Limit
                 </DialogButton>
@@ -75,29 +76,50 @@ export function IoLimitsPanel({ vm }: { vm: Vm }) {
   );
 }
 
-function LimitsDialog({ vm, row, onClose }: { vm: string; row: Row; onClose: () => void }) {
-  const { kind, device, limits } = row;
-  const { values, field } = useForm({
+function valuesOf(vm: Vm, row: Row) {
+  const limits = rowsOf(vm).find((each) => nameOf(each) === nameOf(row))?.limits;
+  return {
     operations: String(limits?.operations_per_s ?? ""),
     bandwidth: String(limits?.bandwidth_mib_s ?? ""),
     burst: String(limits?.burst_s ?? 0),
+  };
+}
+
+type Values = ReturnType<typeof valuesOf>;
+
+const isLimited = ({ operations, bandwidth }: Values) => operations !== "" || bandwidth !== "";
+
+function limitsOf(values: Values) {
+  return {
+    operations_per_s: Number(values.operations),
+    bandwidth_mib_s: Number(values.bandwidth),
+    burst_s: isLimited(values) ? Number(values.burst) : 0,
+  };
+}
+
+function LimitsDialog({ vm, row, onClose }: { vm: Vm; row: Row; onClose: () => void }) {
+  const { kind, device } = row;
+  const { values, field, save } = useEdit(vm, {
+    reread: currentVm,
+    valuesOf: (shown) => valuesOf(shown, row),
+    changeOf: byField(limitsOf),
   });
-  const isLimited = values.operations !== "" || values.bandwidth !== "";
   const submit = async () => {
-    const changed = {
-      kind,
-      device,
-      operations_per_s: Number(values.operations),
-      bandwidth_mib_s: Number(values.bandwidth),
-      burst_s: isLimited ? Number(values.burst) : 0,
-    };
-    await change("PATCH", "/vms/{vm}", { path: { vm }, body: { io_limits: [changed] } });
-    touch(`vm/${vm}`);
+    await save((limits, ifMatch) => {
+      const body = { io_limits: [{ kind, device, ...limits }] };
+      return change("PATCH", "/vms/{vm}", { path: { vm: vm.name }, body, ifMatch });
+    });
+    touch(`vm/${vm.name}`);
     say(`The limits of ${nameOf(row)} are saved`);
   };
   const rate = { type: "number", placeholder: "unlimited" } as const;
   return (
-    <FormDialog title={`Limit ${nameOf(row)} of ${vm}`} submit="Save" onSubmit={submit} onClose={onClose}>
+    <FormDialog
+      title={`Limit ${nameOf(row)} of ${vm.name}`}
+      submit="Save"
+      onSubmit={submit}
+      onClose={onClose}
+    >
       <p class="muted">
         {device === null
           ? "These limits also apply to devices that are attached later. The VM's team cannot change them."
@@ -111,7 +133,7 @@ function LimitsDialog({ vm, row, onClose }: { vm: string; row: Row; onClose: () 
         {...field("operations")}
       />
       <TextField label="Bandwidth, MiB/s" min={1} max={1_048_576} {...rate} {...field("bandwidth")} />
-      {isLimited && (
+      {isLimited(values) && (
         <TextField
           label="Burst, s"
           hint="Seconds of unused allowance that a device may save up"

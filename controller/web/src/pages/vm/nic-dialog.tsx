@@ -1,43 +1,65 @@
 import { useState } from "preact/hooks";
 
 import { change } from "../../api/client";
+import { currentVm } from "../../api/current";
 import { touch, useLive } from "../../api/live";
 import { forbidden } from "../../api/session";
 import { networks } from "../../api/sources";
-import type { Nic } from "../../api/types";
+import type { Nic, Vm } from "../../api/types";
+import { edited } from "../../lib/edit";
 import { listed } from "../../lib/labels";
 import { FormDialog } from "../../parts/dialog";
+import { useEdit } from "../../parts/edit";
 import { Check, TextField } from "../../parts/field";
-import { useForm } from "../../parts/form";
 
-/** Sends only the changed fields: teams may not set the address, MAC and VLAN lists. */
-export function NicDialog({ vm, nic, onClose }: { vm: string; nic: Nic; onClose: () => void }) {
-  const [before] = useState({
+function valuesOf(nic: Nic) {
+  return {
     network: nic.network,
     ip: nic.ip ?? "",
     link_down: nic.link_down,
     addresses: nic.addresses.join(", "),
     macs: nic.macs.join(", "),
     vlans: nic.vlans.join(", "),
+  };
+}
+
+type Values = ReturnType<typeof valuesOf>;
+
+function bodyOf(values: Values) {
+  const { ip, addresses, macs, vlans } = values;
+  return { ...values, ip: ip.trim(), addresses: listed(addresses), macs: listed(macs), vlans: listed(vlans) };
+}
+
+/** An address belongs to its network, so another network always comes with one. */
+function changeOf(before: Values, after: Values) {
+  const ip = after.network !== before.network && { ip: after.ip.trim() };
+  return { ...edited(bodyOf(before), bodyOf(after)), ...ip };
+}
+
+const idOf = ({ mac, network }: Nic) => mac ?? network;
+
+export function NicDialog({ vm, nic, onClose }: { vm: Vm; nic: Nic; onClose: () => void }) {
+  const { values, field, update, save } = useEdit(vm, {
+    reread: currentVm,
+    // The cluster refuses the change if the NIC is gone.
+    valuesOf: ({ spec }) => valuesOf(spec.nics.find((each) => idOf(each) === idOf(nic)) ?? nic),
+    changeOf,
   });
-  const { values, field, update } = useForm(before);
+  const [before] = useState(values);
   const known = useLive(networks).value ?? [];
   const submit = async () => {
-    const isChanged = (key: keyof typeof before) => values[key] !== before[key];
-    const body = {
-      ...(isChanged("network") && { network: values.network }),
-      ...((isChanged("network") || isChanged("ip")) && { ip: values.ip.trim() }),
-      ...(isChanged("link_down") && { link_down: values.link_down }),
-      ...(isChanged("addresses") && { addresses: listed(values.addresses) }),
-      ...(isChanged("macs") && { macs: listed(values.macs) }),
-      ...(isChanged("vlans") && { vlans: listed(values.vlans) }),
-    };
-    await change("PATCH", "/vms/{vm}/nics/{nic}", { path: { vm, nic: nic.mac ?? nic.network }, body });
-    touch(`vm/${vm}`);
+    const path = { vm: vm.name, nic: idOf(nic) };
+    await save((body, ifMatch) => change("PATCH", "/vms/{vm}/nics/{nic}", { path, body, ifMatch }));
+    touch(`vm/${vm.name}`);
   };
   const hint = "The guest may also send from these. Separated by commas";
   return (
-    <FormDialog title={`NIC of ${vm} in ${nic.network}`} submit="Save" onSubmit={submit} onClose={onClose}>
+    <FormDialog
+      title={`NIC of ${vm.name} in ${nic.network}`}
+      submit="Save"
+      onSubmit={submit}
+      onClose={onClose}
+    >
       <TextField
         label="Network"
         value={values.network}

@@ -67,7 +67,7 @@ export function NicsPanel({ vm }: { vm: Vm }) {
                   look="quiet"
                   why={why ?? (nic.unplugged ? "The NIC is disconnected; attach a new one" : null)}
                   label={`Edit the NIC in ${nic.network}`}
-                  dialog={(close) => <NicDialog vm={vm.name} nic={nic} onClose={close} />}
+                  dialog={(close) => <NicDialog vm={vm} nic={nic} onClose={close} />}
                 >
                   Edit
                 </DialogButton>

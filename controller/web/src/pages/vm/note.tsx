@@ -1,12 +1,12 @@
-import { useState } from "preact/hooks";
-
 import { change } from "../../api/client";
+import { currentVm } from "../../api/current";
 import { touch } from "../../api/live";
 import { forbidden } from "../../api/session";
 import type { Vm } from "../../api/types";
 import { counted } from "../../lib/format";
 import { FormDialog } from "../../parts/dialog";
 import { DialogButton } from "../../parts/dialog-button";
+import { byField, useEdit } from "../../parts/edit";
 import { TextArea } from "../../parts/field";
 import { Panel } from "../../parts/panel";
 
@@ -15,16 +15,15 @@ const NOTE_BYTES_MAX = 2048;
 
 interface Props {
   vm: Vm;
-  etag: string | null;
 }
 
-export function NotePanel({ vm, etag }: Props) {
+export function NotePanel({ vm }: Props) {
   const edit = (
     <DialogButton
       little
       label="Edit the note"
       why={forbidden("operator", vm.spec.labels)}
-      dialog={(close) => <NoteDialog vm={vm} etag={etag} onClose={close} />}
+      dialog={(close) => <NoteDialog vm={vm} onClose={close} />}
     >
       Edit
     </DialogButton>
@@ -36,14 +35,15 @@ export function NotePanel({ vm, etag }: Props) {
   );
 }
 
-function NoteDialog({ vm, etag, onClose }: Props & { onClose: () => void }) {
-  // Keep the ETag from when the form opened, so that somebody else's new note is not overwritten.
-  const [ifMatch] = useState(etag);
-  const [text, setText] = useState(vm.spec.note ?? "");
-  const note = text.trimEnd();
-  const excess = new TextEncoder().encode(note).length - NOTE_BYTES_MAX;
+function NoteDialog({ vm, onClose }: Props & { onClose: () => void }) {
+  const { values, field, save } = useEdit(vm, {
+    reread: currentVm,
+    valuesOf: ({ spec }) => ({ text: spec.note ?? "" }),
+    changeOf: byField(({ text }: { text: string }) => ({ note: text.trimEnd() || null })),
+  });
+  const excess = new TextEncoder().encode(values.text.trimEnd()).length - NOTE_BYTES_MAX;
   const submit = async () => {
-    await change("PATCH", "/vms/{vm}", { path: { vm: vm.name }, body: { note: note || null }, ifMatch });
+    await save((body, ifMatch) => change("PATCH", "/vms/{vm}", { path: { vm: vm.name }, body, ifMatch }));
     touch(`vm/${vm.name}`);
   };
   return (
@@ -54,12 +54,7 @@ function NoteDialog({ vm, etag, onClose }: Props & { onClose: () => void }) {
       onSubmit={submit}
       onClose={onClose}
     >
-      <TextArea
-        label="Note"
-        hint="Plain text that everybody who sees the VM can read"
-        value={text}
-        onValue={setText}
-      />
+      <TextArea label="Note" hint="Plain text that everybody who sees the VM can read" {...field("text")} />
     </FormDialog>
   );
 }

@@ -42,7 +42,7 @@ export function VmPage({ name }: { name: string }) {
             <OperationsPanel vm={found} />
             <TabBar vm={found} />
             <ProblemsOnOtherTabs vm={found} />
-            <TabContent vm={found} etag={live.etag} />
+            <TabContent vm={found} />
           </>
         )}
       </Loaded>

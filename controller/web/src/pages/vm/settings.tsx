@@ -1,6 +1,7 @@
 import { useState } from "preact/hooks";
 
 import { change } from "../../api/client";
+import { currentVm } from "../../api/current";
 import { touch, useLive } from "../../api/live";
 import { forbidden } from "../../api/session";
 import { hosts } from "../../api/sources";
@@ -12,6 +13,7 @@ import { policyInWords } from "../../lib/migration-policy";
 import { changeOf, formOf, type VmForm } from "../../lib/vm-change";
 import { Button } from "../../parts/button";
 import { FormDialog } from "../../parts/dialog";
+import { useEdit } from "../../parts/edit";
 import { Check, Choice, TextField } from "../../parts/field";
 import { Folded } from "../../parts/folded";
 import { LabelsField } from "../../parts/labels-field";
@@ -36,7 +38,7 @@ const CPU_PROFILES = [
   ["host", "host: all features of the host"],
 ] as const;
 
-export function SettingsPanel({ vm, etag }: { vm: Vm; etag: string | null }) {
+export function SettingsPanel({ vm }: { vm: Vm }) {
   const [isOpen, setOpen] = useState(false);
   const { spec } = vm;
   const edit = (
@@ -66,7 +68,7 @@ export function SettingsPanel({ vm, etag }: { vm: Vm; etag: string | null }) {
           ["cloud-init", spec.cloud_init && cloudInitSummary(spec.cloud_init)],
         ]}
       />
-      {isOpen && <SettingsDialog vm={vm} etag={etag} onClose={() => setOpen(false)} />}
+      {isOpen && <SettingsDialog vm={vm} onClose={() => setOpen(false)} />}
     </Panel>
   );
 }
@@ -81,19 +83,23 @@ function cloudInitSummary(cloud: NonNullable<Vm["spec"]["cloud_init"]>): string 
   return parts.filter(Boolean).join(", ");
 }
 
-function SettingsDialog({ vm, etag, onClose }: { vm: Vm; etag: string | null; onClose: () => void }) {
-  // Keep the VM and ETag from when the form opened, so that concurrent changes are not overwritten.
-  const [before] = useState({ vm, etag });
-  const [form, setForm] = useState<VmForm>(() => formOf(vm));
+function SettingsDialog({ vm, onClose }: { vm: Vm; onClose: () => void }) {
+  const {
+    values: form,
+    field,
+    opened,
+    changes,
+    save,
+  } = useEdit(vm, {
+    reread: currentVm,
+    valuesOf: formOf,
+    changeOf: (_, after, shown) => changeOf(shown, after),
+  });
   const known = useLive(hosts).value ?? [];
-  const set =
-    <K extends keyof VmForm>(name: K) =>
-    (value: VmForm[K]) =>
-      setForm({ ...form, [name]: value });
+  const set = <K extends keyof VmForm>(name: K) => field(name).onValue;
   const isStopped = isOff(vm);
-  const changes = changeOf(before.vm, form);
   const submit = async () => {
-    await change("PATCH", "/vms/{vm}", { path: { vm: vm.name }, body: changes, ifMatch: before.etag });
+    await save((body, ifMatch) => change("PATCH", "/vms/{vm}", { path: { vm: vm.name }, body, ifMatch }));
     touch(`vm/${vm.name}`);
     say(`${vm.name} updated`);
   };
@@ -159,7 +165,7 @@ function SettingsDialog({ vm, etag, onClose }: { vm: Vm; etag: string | null; on
         <TextField
           label="vCPUs"
           type="number"
-          min={before.vm.spec.vcpus}
+          min={opened.spec.vcpus}
           max={vm.spec.max_vcpus}
           hint="Added vCPUs can be removed only while the VM is stopped."
           value={form.vcpus}

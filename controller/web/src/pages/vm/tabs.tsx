@@ -26,7 +26,6 @@ import { SnapshotsPanel } from "./snapshots";
 
 interface Props {
   vm: Vm;
-  etag: string | null;
 }
 
 const TABS = {
@@ -67,16 +66,16 @@ export function TabContent(props: Props) {
   return <Content {...props} />;
 }
 
-function Summary({ vm, etag }: Props) {
+function Summary({ vm }: Props) {
   return (
     <>
       <div class="columns">
         <div class="stack">
-          <NotePanel vm={vm} etag={etag} />
+          <NotePanel vm={vm} />
           <NowPanel vm={vm} />
         </div>
         <div class="stack">
-          <SettingsPanel vm={vm} etag={etag} />
+          <SettingsPanel vm={vm} />
           <GuestPanel vm={vm} />
         </div>
       </div>

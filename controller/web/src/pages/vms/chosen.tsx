@@ -1,24 +1,22 @@
 // Bulk actions on the selected VMs.
 
-import { useState } from "preact/hooks";
-
 import { readAll } from "../../api/client";
 import type { PagedList } from "../../api/paged";
 import { forbidden } from "../../api/session";
 import type { Vm } from "../../api/types";
 import { remove, shutdown, start, stop, type VmAction } from "../../api/vm-actions";
 import { counted } from "../../lib/format";
+import { type Selection, stillListed } from "../../lib/selection";
 import { useAction } from "../../parts/action";
-import { BulkDialog } from "../../parts/bulk";
 import { Button } from "../../parts/button";
 import type { Filters } from "./filters";
 
 /** The selected VMs, by name. */
-export type Chosen = ReadonlyMap<string, Vm>;
+export type Chosen = Selection<Vm>;
 
 export interface ChosenProps {
   chosen: Chosen;
-  setChosen: (chosen: Chosen) => void;
+  setChosen: (chosen: Chosen | ((old: Chosen) => Chosen)) => void;
 }
 
 const ACTIONS = [start, shutdown, stop, remove];
@@ -27,18 +25,25 @@ export function choose(vms: readonly Vm[]): Chosen {
   return new Map(vms.map((vm) => [vm.name, vm]));
 }
 
-export function ChosenBar({
-  chosen,
-  setChosen,
-  list,
-  filters,
-}: ChosenProps & { list: PagedList<"/vms">; filters: Filters }) {
-  const [action, setAction] = useState<VmAction | null>(null);
+interface ChosenBarProps extends ChosenProps {
+  list: PagedList<"/vms">;
+  filters: Filters;
+  onAction: (action: VmAction) => void;
+}
+
+export function ChosenBar({ chosen, setChosen, list, filters, onAction }: ChosenBarProps) {
   const reading = useAction();
   const { pages } = list;
   const mayBeMore = !pages.complete && chosen.size >= pages.count;
-  const chooseAll = () =>
-    reading.run(async () => setChosen(choose(await readAll("/vms", { query: filters }))));
+  const readMatching = () => readAll("/vms", { query: filters });
+  const chooseAll = () => reading.run(async () => setChosen(choose(await readMatching())));
+  // Only the visible rows are up to date, so check the others first.
+  const ask = (action: VmAction) =>
+    reading.run(async () => {
+      const items = await readMatching();
+      setChosen((old) => stillListed(old, [{ items, isLast: true }]));
+      onAction(action);
+    });
   return (
     <div class="chosen" role="region" aria-label="Selected VMs">
       <strong>{counted(chosen.size, "VM")} selected</strong>
@@ -53,7 +58,8 @@ export function ChosenBar({
           little
           look={each.loses ? "danger" : undefined}
           why={whyNot(each, chosen)}
-          onClick={() => setAction(each)}
+          busy={reading.busy}
+          onClick={() => ask(each)}
         >
           {each.verb}
         </Button>
@@ -61,7 +67,6 @@ export function ChosenBar({
       <Button little look="quiet" onClick={() => setChosen(choose([]))}>
         Clear selection
       </Button>
-      {action && <BulkDialog action={action} vms={[...chosen.keys()]} onClose={() => setAction(null)} />}
     </div>
   );
 }

@@ -2,14 +2,17 @@
 
 import "./vms.css";
 
-import { useState } from "preact/hooks";
+import { useLayoutEffect, useState } from "preact/hooks";
 
 import { usePagedList } from "../../api/paged";
 import { forbidden, labelsOfNewVm } from "../../api/session";
 import type { Vm } from "../../api/types";
+import type { VmAction } from "../../api/vm-actions";
 import { count, counted, mib } from "../../lib/format";
 import { at } from "../../lib/path";
+import { stillListed } from "../../lib/selection";
 import { vmState } from "../../lib/states";
+import { BulkDialog } from "../../parts/bulk";
 import { ButtonLink } from "../../parts/button-link";
 import { VmLoad } from "../../parts/load-columns";
 import { LongTable } from "../../parts/long-table";
@@ -42,8 +45,11 @@ export function VmsPage() {
 function Matching({ filters }: { filters: Filters }) {
   const list = usePagedList("/vms", { query: filters }, "vm/");
   const [chosen, setChosen] = useState(() => choose([]));
-  const isRead = list.version.value > 0;
+  const [action, setAction] = useState<VmAction | null>(null);
+  const version = list.version.value;
+  const isRead = version > 0;
   const { pages } = list;
+  useLayoutEffect(() => setChosen((old) => stillListed(old, pages.freshParts())), [pages, version]);
   return (
     <>
       <div class="row" role="status">
@@ -52,8 +58,17 @@ function Matching({ filters }: { filters: Filters }) {
         {isRead && chosen.size === 0 && (
           <Count count={pages.count} complete={pages.complete} isFiltered={hasFilters(filters)} />
         )}
-        {chosen.size > 0 && <ChosenBar chosen={chosen} setChosen={setChosen} list={list} filters={filters} />}
+        {chosen.size > 0 && (
+          <ChosenBar
+            chosen={chosen}
+            setChosen={setChosen}
+            list={list}
+            filters={filters}
+            onAction={setAction}
+          />
+        )}
       </div>
+      {action && <BulkDialog action={action} vms={[...chosen.values()]} onClose={() => setAction(null)} />}
       <LongTable
         label="VMs"
         count={pages.count}
