@@ -16,7 +16,7 @@ pub fn grouped<C: Subcommand>(groups: &[Group]) -> String {
     );
     let names = groups.iter().flat_map(|(_, names)| *names);
     let width = names.map(|name| name.len()).max().unwrap_or_default();
-    let mut template = "{about-with-newline}{usage-heading} {usage}\n\n".to_owned();
+    let mut template = "{about-with-newline}{usage-heading} {usage}\n".to_owned();
     for (heading, names) in groups {
         template += &format!("{header}{heading}:{header:#}\n");
         for name in *names {

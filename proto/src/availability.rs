@@ -11,7 +11,7 @@ impl RestartPolicy {
 
 impl FailoverObstacle {
     /// The obstacle and its remedy, as a phrase that fits one VM or several.
-    pub fn message(self) -> &'static str {
+    pub fn description(self) -> &'static str {
         match self {
             Self::Unspecified => "unknown reason",
             Self::LocalVolume => "a volume is in a local pool; `ctl volume move` moves it to a shared pool",

@@ -32,7 +32,7 @@ impl Levels {
     pub fn choose() -> Self {
         let needs_newest = has_backups() || has_ceph() || pools::has_local() || cluster().has_two_links;
         let first = if !needs_newest && random::chance(40) {
-            random::one_of([1, OLDEST_WITH_FAULTS, 3])
+            random::one_of([1, OLDEST_WITH_FAULTS, 3, 4])
         } else {
             FEATURE_LEVEL
         };

@@ -129,7 +129,7 @@ fn lack_of_room(record: &CephCluster, reading: &Reading, daemon: &CephDaemon) ->
     let percent = (needed * 100).checked_div(size)?;
     (percent >= FILL_PERCENT_MAX).then(|| {
         format!(
-            "the disks that take its data would be {percent} % full, and must stay below {FILL_PERCENT_MAX} %"
+            "the disks that take its data would be {percent} % full, and must stay below {FILL_PERCENT_MAX} % (data in `ctl trash list` counts; `ctl trash empty` frees it)"
         )
     })
 }

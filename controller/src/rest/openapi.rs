@@ -37,7 +37,7 @@ const ABOUT: &str = "The operations of a Drover cluster, in JSON. Objects have t
      `null`. Send a token in the header `Authorization: Bearer TOKEN`.";
 
 /// Descriptions of the path parameters.
-const NAMES: [(&str, &str); 22] = [
+const NAMES: [(&str, &str); 23] = [
     ("vm", "Name of the VM"),
     ("host", "Name of the host"),
     ("controller", "Name of the controller"),

@@ -365,6 +365,9 @@ pub const ISSUE_FLOOR: u32 = 4;
 /// After a cluster restore, a paused run does not resume if any host's report shows that one of its volumes has moved away.
 pub const UNHEARD_MOVES: u32 = 4;
 
+/// A new VM without a seed disk gets the addresses that the guest on its boot disk is configured for.
+pub const FORMER_NICS: u32 = 5;
+
 /// After a cluster restore, a reported run ends only with proof. No other boot takes a host over in the middle of its report, and
 /// each run that is omitted, or whose VM is renamed, is a stray run.
 pub const REPORTED_RUNS: u32 = 5;

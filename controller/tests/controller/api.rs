@@ -539,7 +539,7 @@ impl Agent for Console {
         let file = v1::PoolFile {
             content_id: data.content_id,
             size_bytes: 1 << 20,
-            identity: None,
+            ..Default::default()
         };
         Ok(Response::new(v1::PoolVolume {
             pool: request.pool,

@@ -111,6 +111,8 @@ async fn lost_host_is_powered_off_before_a_vm_with_a_folder_disk_fails_over() {
     })
     .await;
     join(&cluster, "host1").await;
+    // A pool that two hosts have is shared, so the VM gets a lease.
+    join(&cluster, "host2").await;
     let volume = Some(v1::Volume {
         name: "data".into(),
         size_bytes: 1 << 20,

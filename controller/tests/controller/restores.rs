@@ -84,7 +84,7 @@ async fn volumes_that_a_host_finds_in_its_pool_are_adopted() {
         files: vec![v1::PoolFile {
             content_id: 7,
             size_bytes: 8 << 20,
-            identity: None,
+            ..Default::default()
         }],
         writer_generation: 3,
     };

@@ -25,6 +25,23 @@ async fn has_undo(session: &Session, purge: bool) -> Result<bool> {
     Ok(trash::retention_ms(&cluster.settings.unwrap_or_default(), cluster.feature_level) > 0)
 }
 
+/// Whether one of the pools is so full that the trash gives its entries up at once. A team cannot find that out.
+pub async fn is_short_of_space(session: &Session, pools: &[&str]) -> bool {
+    let hosts = session.client.hosts(RetryPolicy::ONE_ROUND).await;
+    let mut reports = hosts.iter().flatten().flat_map(|host| &host.pools);
+    reports.any(|pool| pools.contains(&pool.name.as_str()) && trash::missing_bytes(pool, 0) > 0)
+}
+
+/// Whether the trash would keep the disks that a restore of the VM replaces.
+pub async fn keeps_replaced_disks(session: &Session, vm: &str) -> Result<bool> {
+    let volumes = session.client.volumes().await?;
+    let own = volumes
+        .iter()
+        .filter(|volume| volume.vms.iter().any(|user| user == vm));
+    let pools = Vec::from_iter(own.map(|volume| volume.pool.as_str()));
+    Ok(has_undo(session, false).await? && !is_short_of_space(session, &pools).await)
+}
+
 fn may_run(vm: &v1::Vm) -> bool {
     !matches!(vm.state(), v1::VmState::Stopped | v1::VmState::Failed)
 }
@@ -46,23 +63,24 @@ pub async fn confirm_vm(session: &Session, consent: Consent, name: &str, purge: 
 
 /// Asks before a volume is deleted with its data for good.
 pub async fn confirm_volume(session: &Session, consent: Consent, name: &str, purge: bool) -> Result<()> {
-    if !consent.is_needed() || has_undo(session, purge).await? {
+    if !consent.is_needed() {
         return Ok(());
     }
     let volumes = session.client.volumes().await?;
-    let is_at_risk = |volume: &v1::Volume| !volume.protected && !volume.is_on_export();
-    if !volumes
-        .iter()
-        .any(|volume| volume.name == name && is_at_risk(volume))
-    {
+    let is_at_risk =
+        |volume: &&v1::Volume| volume.name == name && !volume.protected && !volume.is_on_export();
+    let Some(volume) = volumes.iter().find(is_at_risk) else {
+        return Ok(());
+    };
+    if has_undo(session, purge).await? && !is_short_of_space(session, &[&volume.pool]).await {
         return Ok(());
     }
     consent.ask_final(&format!("Delete volume {name} with its data"))
 }
 
-/// Asks before a snapshot is restored in place in a cluster without a trash.
+/// Asks before a snapshot is restored in place, unless the trash keeps the replaced disks.
 pub async fn confirm_restore(session: &Session, consent: Consent, name: &str, snapshot: &str) -> Result<()> {
-    if vm_at_risk(session, consent, name).await?.is_none() || has_undo(session, false).await? {
+    if vm_at_risk(session, consent, name).await?.is_none() || keeps_replaced_disks(session, name).await? {
         return Ok(());
     }
     consent.ask_final(&format!(

@@ -99,7 +99,7 @@ pub async fn warn_of_failover_obstacle(session: &Session, vm: &v1::Vm) {
     };
     if let Some(why) = &vm.no_failover {
         return session.out.note(&match spec.restart() {
-            v1::RestartPolicy::Auto => {
+            v1::RestartPolicy::Auto if vm.own_host_only() != v1::FailoverObstacle::Unspecified => {
                 format!("{} restarts only on its own host: {}", spec.name, why.message)
             }
             _ => format!("warning: {} cannot fail over: {}", spec.name, why.message),

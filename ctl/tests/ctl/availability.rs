@@ -247,6 +247,7 @@ fn a_busy_controller_is_heard_late_and_asked_only_once() {
 fn the_result_says_why_a_vm_restarts_only_on_its_own_host() {
     let fake = with_vm1(v1::Vm {
         no_failover: Some(ApiError::new(Code::NoHostFits, "only one host has volume root").into()),
+        own_host_only: v1::FailoverObstacle::LocalVolume.into(),
         ..vm("vm1", VmState::Running)
     });
     fake.state().feature_level = 5;

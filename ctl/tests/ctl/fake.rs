@@ -534,6 +534,7 @@ impl Controller for Service {
             _ => state.shutdown.remove(0),
         };
         Ok(Response::new(v1::Cluster {
+            feature_level: state.feature_level,
             leader: "c1".into(),
             members: state.members.clone(),
             awaited_confirmation: state.awaited_confirmation.clone(),

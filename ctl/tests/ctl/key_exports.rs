@@ -34,6 +34,7 @@ fn an_exported_ca_issues_certificates_and_a_successor() {
 #[test]
 fn a_recovery_key_goes_only_to_a_new_private_file() {
     let (fake, dir) = (Fake::start(), tempfile::tempdir().unwrap());
+    fake.state().feature_level = 5;
     let file = dir.path().join("recovery.key");
     let line = format!("backup store export-key far {} -o json", file.display());
     let ended = fake.run(&line);

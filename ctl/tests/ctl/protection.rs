@@ -85,6 +85,24 @@ fn with_a_trash_only_running_vms_and_purges_get_a_prompt() {
 }
 
 #[test]
+fn a_deletion_in_a_nearly_full_pool_gets_a_prompt_and_no_promise() {
+    let fake = cluster();
+    fake.state().feature_level = drover_proto::trash::FEATURE_LEVEL;
+    fake.state().hosts = vec![v1::Host {
+        pools: vec![v1::PoolStatus {
+            name: "default".to_owned(),
+            size_bytes: 100 << 30,
+            free_bytes: 5 << 30,
+            ..Default::default()
+        }],
+        ..Default::default()
+    }];
+    let ended = on_terminal(fake.ctl("volume delete data"), "y");
+    assert!(ended.stderr.contains("cannot be undone"), "{ended:?}");
+    assert!(ended.stdout.contains("may give up data@1 at once"), "{ended:?}");
+}
+
+#[test]
 fn a_running_vm_is_deleted_after_an_answer_or_with_the_option() {
     for (line, answer, prompts) in [("vm delete db", "y", true), ("vm delete db --yes", "n", false)] {
         let fake = cluster();
@@ -112,6 +130,7 @@ fn a_script_that_was_started_from_a_terminal_gets_no_prompt() {
 #[test]
 fn protection_is_set_shown_and_ended() {
     let fake = cluster();
+    fake.state().feature_level = 5;
     for (option, protected) in [("--protect", true), ("--no-protect", false)] {
         let changed = fake.run(&format!("-o json vm set db {option}")).json();
         assert_eq!(changed["spec"]["protected"], protected);

@@ -191,6 +191,7 @@ fn a_restored_vm_is_waited_for_and_a_clone_has_its_own_name() {
         .map(|asked| asked.clone.clone())
         .collect();
     assert_eq!(clones, ["", "vm2"]);
+    fake.state().feature_level = 5;
     fake.run("vm snapshot restore vm1 s7 --disks-only --no-wait");
     let omits_memory = Vec::from_iter(fake.state().restored.iter().map(|asked| asked.disks_only));
     assert_eq!(omits_memory, [false, false, true]);

@@ -46,7 +46,7 @@ impl FailoverObstacleView {
         let obstacle = v1::FailoverObstacle::try_from(number).unwrap_or_default();
         Self {
             kind: obstacle.into(),
-            message: obstacle.message().to_owned(),
+            message: obstacle.description().to_owned(),
         }
     }
 }

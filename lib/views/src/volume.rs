@@ -246,6 +246,7 @@ impl From<v1::Volume> for VolumeView {
             variables_of: _,
             protected,
             origin_uuid: _,
+            former_nics: _,
             trash_entry,
             kept_for,
             backup_excluded,

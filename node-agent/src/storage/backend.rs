@@ -326,6 +326,9 @@ impl Backend for Pool {
         let files = volumes::files(folder, volume, &config.name, creator, writes)?;
         if creator.migration().is_none() {
             mark(self, config, volume);
+            if writes && let Err(error) = identity::note_writer(folder, volume) {
+                tracing::warn!(volume = volume.name, "cannot record its writer: {error}");
+            }
         }
         Ok(files)
     }

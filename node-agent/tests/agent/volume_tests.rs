@@ -238,7 +238,7 @@ pub async fn pool_contents_are_reported_to_a_restored_cluster() {
             .map(|&(content_id, size_bytes)| PoolFile {
                 content_id,
                 size_bytes,
-                identity: None,
+                ..Default::default()
             })
             .collect(),
         writer_generation,

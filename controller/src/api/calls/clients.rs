@@ -8,8 +8,8 @@ use drover_proto::rpc::{self, Rpc};
 use drover_proto::v1::command::Kind;
 use drover_proto::v1::controller_server::Controller;
 use drover_proto::v1::{
-    self, AttachDisk, AttachNic, CreateSnapshot, DeleteNetwork, DeleteSnapshot, DetachDisk, DetachNic,
-    RequestPostCopy, RestoreVm, SetVmMemory, ShutdownVm, StartVm, StopVm,
+    self, AttachDisk, AttachNic, CreateSnapshot, DeleteNetwork, DeleteSnapshot, DeleteVm, DeleteVolume,
+    DetachDisk, DetachNic, RequestPostCopy, RestoreVm, SetVmMemory, ShutdownVm, StartVm, StopVm,
 };
 use tonic::{Request, Streaming};
 
@@ -195,7 +195,8 @@ handlers! {
     ShutdownVm => change(|v1::ShutdownVmRequest { request_id: _, name, force_after_ms }| {
         Kind::ShutdownVm(ShutdownVm { name, force_after_ms })
     });
-    DeleteVm => call(trash::delete_vm);
+    DeleteVm => prepare(|api, asked| asked.purge &= trash::knows_purge(api))
+        .change(|asked| Kind::DeleteVm(DeleteVm { name: asked.name, purge: asked.purge }));
     SetVmMemory => change(|asked| Kind::SetVmMemory(SetVmMemory { vm: asked.vm, memory_mib: asked.memory_mib }));
     AttachDisk => change(|asked| {
         // Only the cluster sets this field.
@@ -206,7 +207,9 @@ handlers! {
     DetachDisk => change(|asked| Kind::DetachDisk(DetachDisk { vm: asked.vm, volume: asked.volume }));
     DetachNic => change(|asked| Kind::DetachNic(DetachNic { vm: asked.vm, nic: asked.nic }));
     ResizeVolume => slow(volumes::GROWTH_WAIT).call(volumes::resize);
-    DeleteVolume => call(trash::delete_volume);
+    DeleteVolume => prepare(|api, asked| asked.purge &= trash::knows_purge(api)).change(|asked| {
+        Kind::DeleteVolume(DeleteVolume { name: asked.name, remove_content: asked.remove_content, purge: asked.purge })
+    });
     CreateSnapshot => change(|asked| Kind::CreateSnapshot(CreateSnapshot { vm: asked.vm, name: asked.name, disks_only: asked.disks_only, freeze: asked.freeze }));
     DeleteSnapshot => change(|asked| Kind::DeleteSnapshot(DeleteSnapshot { vm: asked.vm, name: asked.name }));
     RestoreVm => change_if(Some(admission::restore), |asked| {

@@ -130,6 +130,7 @@ fn a_correction_of_the_clusters_time_does_not_reuse_the_quiet_period_of_an_earli
     world.start_drain("host1");
     world.run(14);
     world.apply_as("leader", Kind::SetClock(message!(SetClock, offset_ms: 7_000_i64)));
+    world.apply(Kind::AbortDrain(message!(AbortDrainRequest, name: "host1")));
     world.restore("host1");
     world.start_drain("host1");
     world.assert_empty_after("host1", 16);

@@ -7,7 +7,9 @@
 //!
 //! An entry that declares the leaving host down or unreachable proves that there is a quorum again. It precedes every new boot.
 
-use drover_proto::v1::{DrainPhase, Host, KeeperTerms, StopLeasedVms, Vm, VmState, WitnessRef};
+use drover_proto::v1::{
+    DrainPhase, Host, KeeperTerms, RestartPolicy, StopLeasedVms, Vm, VmState, VmmBuild, WitnessRef,
+};
 use drover_proto::{ApiError, Code};
 
 use super::{Applied, Tx};
@@ -21,7 +23,7 @@ impl State {
     pub fn vms_needing_quorum(&self) -> impl Iterator<Item = &Vm> {
         let needs_quorum = move |host: &Host| host.is_reachable() && !self.keeps_witnesses(host);
         self.vms().filter(move |vm| {
-            occupies(vm) && !vm.without_lease && self.host(host_of(vm)).is_some_and(needs_quorum)
+            occupies(vm) && can_freeze(vm) && self.host(host_of(vm)).is_some_and(needs_quorum)
         })
     }
 
@@ -35,6 +37,17 @@ impl State {
             |terms: &KeeperTerms| terms.witnesses.iter().filter(stays).count() * 2 > terms.witnesses.len();
         !host.terms.is_empty() && host.terms.iter().all(has_majority)
     }
+}
+
+/// Whether the guest pauses without grants. VMMs before version 0.4.0 keep the lease of every VM with `on-failure`.
+fn can_freeze(vm: &Vm) -> bool {
+    let is_old = |vmm: &VmmBuild| {
+        ["0.1.", "0.2.", "0.3."]
+            .iter()
+            .any(|old| vmm.version.starts_with(old))
+    };
+    let is_own_host = vm.left_alone && spec_of(vm).restart() == RestartPolicy::OnFailure;
+    !vm.without_lease || is_own_host && vm.vmm.as_ref().is_some_and(is_old)
 }
 
 fn has_drain_ended(host: &Host) -> bool {

@@ -40,6 +40,7 @@ mod failed_starts;
 mod failover_events;
 mod firewall;
 mod firewall_adoption;
+mod former_nics;
 mod forwards;
 mod gateways;
 mod grace_period;

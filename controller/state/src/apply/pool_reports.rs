@@ -2,8 +2,8 @@
 //! snapshot or deleted after the backup. Only records change; nothing is removed from a pool.
 //!
 //! A volume keeps the content that its record names as long as that file exists: another file may be the copy for a
-//! snapshot restore that never began. But if the cluster has a trash and the volume has had a writer since the backup, the
-//! recorded file is more likely to be in the trash, and the newest file is used. A newer file in another pool may be the copy of a move that was never committed, so
+//! snapshot restore that never began. The exception is a file that has had a writer since the backup, because the recorded file is
+//! then in the trash. A newer file in another pool may be the copy of a move that was never committed, so
 //! it is used only if it has had a later writer, or if the recorded file is gone. The UUID beside a file tells a volume that has
 //! moved from one that was created again.
 
@@ -16,7 +16,7 @@ use drover_proto::v1::{
 use super::Tx;
 use super::conflicts::{has_not_resumed, is_unconfirmed};
 use crate::fields;
-use crate::levels::{UNHEARD_MOVES, VOLUME_IDENTITIES};
+use crate::levels::{TRASH, UNHEARD_MOVES, VOLUME_IDENTITIES};
 use crate::limits::{EPOCH_MAX, RESTORE_GAP, VOLUMES_MAX};
 use crate::state::{State, snapshot_number, spec_of};
 use crate::storage::local_pools::is_local;
@@ -41,17 +41,13 @@ fn created_ms(file: &PoolFile) -> Option<u64> {
 
 /// The folder's files created after the backup, the most likely current file first: the file of the newest volume, or
 /// else of the earliest snapshot restore, because a later restore would have removed that file when it began.
-/// With a trash, it is the latest restore instead, because the earlier files stay.
-fn newer_files<'a>(state: &State, found: &'a PoolVolume, backup: &RestoredBackup) -> Vec<&'a PoolFile> {
+fn newer_files<'a>(found: &'a PoolVolume, backup: &RestoredBackup) -> Vec<&'a PoolFile> {
     let is_newer = |file: &&PoolFile| match created_ms(file) {
         Some(created_ms) => created_ms > backup.made_ms,
         None => file.content_id >= backup.first_restore,
     };
     let mut files: Vec<&PoolFile> = found.files.iter().filter(is_newer).filter(is_valid).collect();
     files.sort_by_key(|file| (std::cmp::Reverse(created_ms(file)), file.content_id));
-    if state.trash_retention_ms() > 0 {
-        files.sort_by_key(|file| std::cmp::Reverse(file.content_id));
-    }
     files
 }
 
@@ -108,6 +104,13 @@ impl State {
             .filter(|_| is_newer && is_idle && !is_removed && fields::name("pool", &copy.pool).is_ok())
     }
 
+    /// The file that the folder's last writer had, if the hosts have recorded that. The others may be in the trash.
+    fn last_written<'a>(&self, found: &'a PoolVolume) -> Option<&'a PoolFile> {
+        let is_last = |file: &&PoolFile| file.writer_generation == found.writer_generation;
+        let last = found.files.iter().filter(is_valid).find(is_last);
+        last.filter(|file| self.feature_level >= TRASH && file.writer_generation != 0)
+    }
+
     /// Whether the UUID stored with the file is the volume's UUID.
     fn is_file_of(&self, file: &PoolFile, volume: &Volume) -> bool {
         file.identity
@@ -134,6 +137,7 @@ impl State {
         };
         if self.is_file_of(file, before) {
             (volume.created_ms, volume.kept_for) = (before.created_ms, before.kept_for.clone());
+            (volume.protected, volume.origin_uuid) = (before.protected, before.origin_uuid.clone());
         }
         volume.set_names(&self.name_for_stored(&found.name), &found.name);
         volume
@@ -181,7 +185,9 @@ impl State {
         let backup = self.restored_backup.as_ref()?;
         let in_recovery = self.recovery.is_some();
         let generation = Some(found.writer_generation).filter(|generation| *generation <= EPOCH_MAX)?;
-        let newer = newer_files(self, found, backup);
+        let written = self.last_written(found);
+        let mut newer = newer_files(found, backup);
+        newer.sort_by_key(|file| Some(*file) != written);
         let of_file = |file: &PoolFile, before: &Volume| self.volume_of_file(found, file, before);
         let Some(known) = self.stored_volume(&found.name) else {
             // After the recovery, an unknown file may belong to a volume that a user deleted with `--keep-data`.
@@ -225,16 +231,18 @@ impl State {
                 .then(|| Finding::Changed(Box::new(volume)));
         }
         // A volume deleted with `--keep-data` leaves its file next to the file of a new volume of the same name.
-        // The trash does the same with the file that a snapshot's restore has replaced.
-        let is_successor = |file: &&PoolFile| match created_ms(file) {
-            Some(_) => file.content_id > known.content_id,
-            None => {
-                self.trash_retention_ms() > 0
-                    && (known.content_id >= CREATION_IDS_MIN || file.content_id > known.content_id)
-            }
+        let is_successor =
+            |file: &&PoolFile| created_ms(file).is_some() && file.content_id > known.content_id;
+        let successor = match written {
+            Some(file) => Some(file).filter(|file| file.content_id != known.content_id),
+            None => newer.first().copied().filter(|file| is_successor(file)),
         };
-        let has_successor = newer.first().is_some_and(is_successor) && generation > known.writer_generation;
-        let mut files = found.files.iter().filter(is_valid).filter(|_| !has_successor);
+        let successor = successor.filter(|_| generation > known.writer_generation);
+        let mut files = found
+            .files
+            .iter()
+            .filter(is_valid)
+            .filter(|_| successor.is_none());
         if let Some(file) = files.find(|file| file.content_id == known.content_id) {
             let volume = Volume {
                 size_bytes: file.size_bytes.max(known.size_bytes),
@@ -252,7 +260,7 @@ impl State {
         // Assume a deletion only if the volume cannot have moved to a pool that the reporting host lacks.
         let is_deleted =
             is_deleted && self.hosts_have_same_pools(&known.pool) && !is_local(self, &known.pool);
-        let finding = match newer.first().copied().or(of_move) {
+        let finding = match successor.or(newer.first().copied()).or(of_move) {
             Some(file) => Finding::Changed(Box::new(of_file(file, known))),
             None if is_deleted => Finding::Deleted,
             None => return None,
@@ -311,7 +319,7 @@ impl Tx<'_> {
         let before = self.state.volumes.insert(name.clone(), volume);
         self.state.removals.remove(&(found.name.clone(), content));
         let backup = self.state.restored_backup.unwrap_or_default();
-        let other = newer_files(self.state, found, &backup)
+        let other = newer_files(found, &backup)
             .into_iter()
             .find(|file| file.content_id != content);
         let is_own = |before: &Volume| {

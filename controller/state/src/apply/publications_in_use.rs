@@ -64,13 +64,19 @@ fn teams_by_image(state: &State) -> BTreeMap<String, BTreeSet<String>> {
     found
 }
 
-/// The image's publication with `teams` added. `None` if no digest is known, or a limit or another file's publication is in the way.
+/// The image's publication with `teams` added. `None` if no single digest is known, or a limit or another file's publication is in the way.
 fn extended_publication(state: &State, name: &str, mut teams: BTreeSet<String>) -> Option<Publication> {
     let subject = format!("image/{name}");
     let copies: Vec<&Image> = state.hosts().filter_map(|host| image_on(host, name)).collect();
     // The hosts may be down, as they all are after a cluster restore.
-    let mut digests = copies.iter().map(|image| &image.blake3);
-    let identity = identity_of(state, &subject).or_else(|| digests.find(|it| !it.is_empty()).cloned())?;
+    let mut digests = copies
+        .iter()
+        .map(|image| &image.blake3)
+        .filter(|it| !it.is_empty());
+    let first = digests
+        .next()
+        .filter(|first| digests.all(|other| other == *first));
+    let identity = identity_of(state, &subject).or_else(|| first.cloned())?;
     match state.publications.get(&subject) {
         Some(known) if known.identity != identity => return None,
         Some(known) if known.all_teams => return Some(known.clone()),

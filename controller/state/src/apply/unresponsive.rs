@@ -9,6 +9,7 @@ use drover_proto::v1::VmState;
 
 use super::restarts::explain_restart;
 use super::{Applied, Tx, reason};
+use crate::levels::OWN_HOST_RESTARTS;
 use crate::reasons::stored;
 use crate::state::host_of;
 use crate::vms::checks::{is_highly_available, is_unresponsive};
@@ -23,7 +24,7 @@ impl Tx<'_> {
             return Ok(self.vm_response(name, is_active));
         }
         let vmm = format!("the VMM of {name} on {}", host_of(vm));
-        let remedy = match is_highly_available(vm) {
+        let remedy = match is_highly_available(vm) && !(vm.without_lease && level >= OWN_HOST_RESTARTS) {
             true => {
                 "unless it recovers, it is killed, and the VM restarts once the process has exited".to_owned()
             }

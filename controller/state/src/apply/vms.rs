@@ -66,6 +66,7 @@ impl Tx<'_> {
             boot::check_insertable(self.state, "spec.cdrom", &spec.cdrom, None)?;
         }
         volumes::check_disks(self.state, &spec)?;
+        self.reuse_nics(&mut spec);
         addresses::assign_addresses(self.state, &mut spec, self.is_called_by_team())?;
         cloud::check_total_bytes(self.state, &spec, "spec.cloud_init")?;
         serials::make_distinct(level, &mut spec, 0);
@@ -597,6 +598,7 @@ impl Tx<'_> {
         self.vm_event("vm.deleted", name, message);
         self.keep_labels_in_operations(&vm);
         self.keep_backups_of_deleted(&vm);
+        self.remember_nics(spec_of(&vm));
         let is_in_trash = self.complete_trashed_vm(&vm);
         self.state.vms.remove(name);
         self.remove_forwards_to(name);

@@ -26,6 +26,7 @@ use crate::limits::{BACKUP_HOSTS_TRIED_MAX, HOST_BACKUP_JOBS_MAX};
 use crate::operations::conflicts::{Intent, check_free, check_not_being_copied};
 use crate::reasons::vm_name;
 use crate::state::backups::{TaskBy, is_read, policy_of, restored_images, staged, store_of, work_of};
+use crate::state::dependents::snapshot_reads;
 use crate::state::digest::digest;
 use crate::state::{State, epoch_of, host_of, occupies, spec_of};
 use crate::storage::images::image_on;
@@ -468,6 +469,15 @@ fn check_still_allowed(state: &State, task: &BackupTask) -> Result<(), ApiError>
     Ok(())
 }
 
+/// Whether a restore may replace the content of a read-only disk: an earlier restore has created it for this VM alone.
+pub(crate) fn is_private_copy(state: &State, volume: &Volume) -> bool {
+    !volume.origin_uuid.is_empty()
+        && state.vms_with_volume(&volume.name).nth(1).is_none()
+        && !state
+            .snapshots()
+            .any(|snapshot| snapshot_reads(state, snapshot, &volume.name))
+}
+
 /// Fails if no attempt can succeed any more.
 pub(crate) fn check_possible(state: &State, task: &BackupTask) -> Result<(), ApiError> {
     if matches!(work_of(task), Work::Take(_)) {
@@ -498,9 +508,11 @@ pub(crate) fn check_possible(state: &State, task: &BackupTask) -> Result<(), Api
     }
     let is_ready = |then: &&Volume| {
         let mut disks = spec_of(vm).disks.iter();
-        let is_written = disks.any(|disk| disk.volume == then.name && !disk.read_only);
-        let grows = state.volume(&then.name).is_some_and(|now| now.growth.is_some());
-        is_written && !grows && is_same(state, then)
+        let now = state.volume(&then.name);
+        let is_own_copy = now.is_some_and(|now| is_private_copy(state, now) && !now.protected);
+        let is_own = disks.any(|disk| disk.volume == then.name && (!disk.read_only || is_own_copy));
+        let grows = now.is_some_and(|now| now.growth.is_some());
+        is_own && !grows && is_same(state, then)
     };
     let Some(changed) = task.replaced.iter().find(|then| !is_ready(then)) else {
         return Ok(());

@@ -19,6 +19,7 @@ use crate::storage::volume_moves::{
     check_no_snapshots, check_no_vm_stranded, check_unused_by_others, supports_moves,
 };
 use crate::storage::volumes::{check_pool_of, check_pools};
+use crate::vms::own_host::own_host_only;
 use crate::vms::slots::assign_slots;
 
 /// The disks that a migration may move.
@@ -148,7 +149,8 @@ pub(super) fn check_stays_available(
     pool: &str,
 ) -> Result<(), ApiError> {
     let is_shared = |pool: &str| state.hosts().filter(|host| has_pool(host, pool)).nth(1).is_some();
-    if !spec.restart().restarts() || !is_shared(&volume.pool) || is_shared(pool) {
+    let could_fail_over = spec.restart().restarts() && own_host_only(state, spec).is_none();
+    if !could_fail_over || !is_shared(&volume.pool) || is_shared(pool) {
         return Ok(());
     }
     let message = format!(

@@ -6,7 +6,9 @@
 use std::collections::BTreeMap;
 
 use drover_proto::text::Text;
-use drover_proto::v1::{Host, Obstacle, PlacementRuleKind, Reason, RestartPolicy, Vm, VmDisk, VmSpec};
+use drover_proto::v1::{
+    FailoverObstacle, Host, Obstacle, PlacementRuleKind, Reason, RestartPolicy, Vm, VmDisk, VmSpec,
+};
 use drover_proto::{ApiError, Code, text};
 
 use crate::fields::listed;
@@ -18,7 +20,7 @@ use crate::scheduling::placement::{check_cordon, check_data_folder, check_feasib
 use crate::scheduling::purpose::Purpose;
 use crate::state::{State, host_of, occupies, spec_of};
 use crate::storage::images::check_images;
-use crate::storage::local_pools::{has_local_disks, pool_owner};
+use crate::storage::local_pools::pool_owner;
 use crate::vms::boot::check_cd;
 use crate::vms::checks::is_highly_available;
 use crate::vms::cpu::check_cpu;
@@ -57,16 +59,14 @@ impl<'a> Hints<'a> {
 }
 
 /// Whether the VM's owner counts on its failover. Under the default policy, a pin or a local disk is a choice against it.
-fn expects_failover(state: &State, vm: &Vm) -> bool {
-    let spec = spec_of(vm);
-    let is_bound = || vm.left_alone || !spec.host.is_empty() || has_local_disks(state, spec);
-    is_highly_available(vm) && !(spec.restart() == RestartPolicy::Auto && is_bound())
+fn expects_failover(vm: &Vm) -> bool {
+    is_highly_available(vm) && !(spec_of(vm).restart() == RestartPolicy::Auto && vm.left_alone)
 }
 
 /// Names the VMs that should run and have an unexpected [`failover_obstacle`]; `None` if there are none.
 pub fn vms_without_failover(state: &State) -> Option<Reason> {
     let mut hints = Hints::default();
-    let vms = state.vms().filter(|vm| expects_failover(state, vm));
+    let vms = state.vms().filter(|vm| expects_failover(vm));
     let mut found = vms.filter_map(|vm| {
         let why = obstacle(state, vm, Candidates::Open, hints.of(state, vm))?;
         Some(text![vm_name(vm), " cannot fail over: ", why])
@@ -126,7 +126,8 @@ pub(crate) fn obstacle<'a>(
         let remedy = "`ctl vm set VM --any-host` unpins it";
         Text::from(format!("it is pinned to {}; {remedy}", spec.host))
     });
-    let own_host = local_volumes(state, spec).or_else(|| Some(own_host_only(state, spec)?.message().into()));
+    let other = own_host_only(state, spec).filter(|obstacle| *obstacle != FailoverObstacle::Pinned);
+    let own_host = local_volumes(state, spec).or_else(|| Some(other?.description().into()));
     let bonds: Vec<Text> = own_host.into_iter().chain(pin).collect();
     if !bonds.is_empty() {
         return Some(Text::join(bonds, "; "));

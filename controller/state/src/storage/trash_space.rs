@@ -13,14 +13,12 @@ use std::cmp::Reverse;
 use std::collections::{BTreeMap, VecDeque};
 
 use drover_proto::space::Space;
+use drover_proto::trash;
 use drover_proto::v1::{PoolStatus, StoredTrashEntry, TrashKind};
 
 use crate::state::State;
 use crate::state::trash::TrashBy;
 use crate::storage::volumes::has_content;
-
-/// The margin is a tenth of the pool, where its alert begins, but at most this many bytes: a minute of fast writing.
-const MARGIN_BYTES_MAX: u64 = 128 << 30;
 
 /// The entries whose retention time has passed at `now_ms`, oldest first.
 pub fn expired(state: &State, now_ms: u64) -> impl Iterator<Item = u64> {
@@ -53,19 +51,13 @@ pub fn data_of(state: &State, number: u64) -> Option<(String, u64)> {
 /// The entries to give up in a pool that is about to lose another `expected_bytes`: none if it keeps its margin, and
 /// otherwise at least `count_min`.
 pub fn for_space(state: &State, pool: &PoolStatus, expected_bytes: u64, count_min: usize) -> Vec<u64> {
-    let Some(space) = Space::of_pool(pool) else {
-        return Vec::new();
-    };
-    let margin_bytes = (pool.size_bytes / 10).clamp(2 * space.reserve_bytes(), MARGIN_BYTES_MAX);
-    let missing_bytes = margin_bytes
-        .saturating_add(expected_bytes)
-        .saturating_sub(space.free_bytes());
+    let missing_bytes = trash::missing_bytes(pool, expected_bytes);
     if missing_bytes == 0 {
         return Vec::new();
     }
     let mut entries = with_data(state, &pool.name);
     // UEFI variables free almost nothing, and a VM may not boot without them.
-    if entries.is_empty() && space.spare_bytes() == 0 {
+    if entries.is_empty() && Space::of_pool(pool).is_some_and(|space| space.spare_bytes() == 0) {
         entries.extend(state.trash.find(TrashBy::Pool, &pool.name));
     }
     choose(entries, missing_bytes, count_min)

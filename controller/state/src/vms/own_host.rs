@@ -3,6 +3,7 @@
 //! | the VM | `on-failure` | `auto` |
 //! | --- | --- | --- |
 //! | writes to a local volume, so that no other host could start it | own host | own host |
+//! | is pinned, or reads a local volume | has a lease | own host |
 //! | writes to an NBD export, which fences no lost host | fails over | own host |
 //! | would be paused by the loss of one controller's machine | fails over | own host |
 //!
@@ -12,7 +13,7 @@ use drover_proto::v1::{FailoverObstacle, RestartPolicy, VmSpec};
 
 use crate::levels::OWN_HOST_RESTARTS;
 use crate::state::State;
-use crate::storage::local_pools::pool_owner;
+use crate::storage::local_pools::{has_local_disks, pool_owner};
 
 impl State {
     /// Whether the leader has recorded that the loss of one controller's machine would pause the guests that have a lease.
@@ -34,6 +35,10 @@ pub(crate) fn own_host_only(state: &State, spec: &VmSpec) -> Option<FailoverObst
         Some(FailoverObstacle::LocalVolume)
     } else if spec.restart() != RestartPolicy::Auto {
         None
+    } else if has_local_disks(state, spec) {
+        Some(FailoverObstacle::LocalVolume)
+    } else if !spec.host.is_empty() {
+        Some(FailoverObstacle::Pinned)
     } else if written().any(|volume| volume.is_on_export()) {
         Some(FailoverObstacle::NbdExport)
     } else {

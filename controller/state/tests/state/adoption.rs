@@ -98,7 +98,7 @@ pub fn folder(state: &State, name: &str) -> PoolVolume {
         files: vec![PoolFile {
             content_id: volume.content_id,
             size_bytes: volume.size_bytes,
-            identity: None,
+            ..Default::default()
         }],
         writer_generation: volume.writer_generation,
     }
@@ -151,7 +151,7 @@ pub fn run_restore(c: &mut Cluster, vm: &str) {
 }
 
 /// A cluster in which the VM `one` is stopped and has the snapshot s1.
-fn with_snapshot() -> Cluster {
+pub fn with_snapshot() -> Cluster {
     let mut c = with_one();
     c.ok(take("one", ""));
     c.ok(news("host1", "s1", 1, SnapshotUpdate::Done));
@@ -518,7 +518,7 @@ fn uncommitted_restore_copy_does_not_replace_the_volume_content() {
     db.files.push(PoolFile {
         content_id: 2,
         size_bytes: 8 * MIB,
-        identity: None,
+        ..Default::default()
     });
     report_pool(&mut c, "host1", vec![db]);
     assert_eq!(content(&c.state, "db"), content(&old.state, "db"));
@@ -908,7 +908,7 @@ fn late_host_reports_select_newest_copy_of_moved_volume() {
         files: vec![PoolFile {
             content_id,
             size_bytes: 8 * MIB,
-            identity: None,
+            ..Default::default()
         }],
         writer_generation: 0,
     };

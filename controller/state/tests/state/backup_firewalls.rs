@@ -56,6 +56,7 @@ fn new_cluster_enforces_the_saved_rules() {
     let mut c = new_cluster();
     let (_, notes) = restore(&mut c, &source, "");
     assert!(notes.contains("the new policy restored-"), "{notes}");
+    c.ok(start("vm1"));
     c.run("vm1", "host1");
     let enforced = desired(&c.state, "host1").vms.remove(0).firewall.unwrap();
     assert_eq!((enforced.inbound, enforced.outbound), (db_policy().inbound, None));

@@ -58,10 +58,8 @@ fn retried_in_place_restore_uses_data_of_last_attempt() {
     let content = filled_content(&c);
     end_job(&mut c, None);
     assert_eq!(c.state.volume("data").unwrap().content_id, content);
-    assert_eq!(
-        removals(&c),
-        [old.content_id, abandoned].map(|id| ("fast".to_owned(), id))
-    );
+    assert_eq!(removals(&c), [("fast".to_owned(), abandoned)]);
+    assert!(c.state.is_in_trash("data", old.content_id));
     let vm = c.vm("vm1");
     assert_eq!((vm.state(), uuid_of(vm)), (VmState::Stopped, uuid_of(&before)));
     assert_ne!(vm.generation, before.generation);

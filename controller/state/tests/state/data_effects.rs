@@ -109,6 +109,7 @@ fn restore_keeps_the_disk_of_a_lost_host_for_adoption() {
         message!(AdoptVolume, asked: asked, name: "newer", found: found),
     ));
     c.ok(delete_volume("newer"));
+    c.ok(crate::trash::empty("newer"));
     assert_eq!(removals(&c), [(LOCAL.to_owned(), content)]);
 }
 

@@ -22,7 +22,8 @@ fn cluster(level: u32, peers: &str) -> Cluster {
 }
 
 fn address<'a>(c: &'a Cluster, vm: &str) -> &'a str {
-    &spec(c, vm).nics[0].ip
+    let mut nics = spec(c, vm).nics.iter();
+    &nics.find(|nic| !nic.unplugged).unwrap().ip
 }
 
 #[test]

@@ -543,11 +543,11 @@ fn no_restart_policy_continues_an_operation_after_a_fault_at_any_step() {
 fn inject_faults(restart: RestartPolicy) {
     for case in cases(cluster) {
         let mut prepared = cluster();
-        prepared.ok(update("vm1", |vm| vm.set_restart(restart)));
         for kind in &case.prepare {
             prepared.ok(kind.clone());
             settle(&mut prepared);
         }
+        prepared.ok(update("vm1", |vm| vm.set_restart(restart)));
         let with_failed = !matches!(case.kind, "snapshot" | "volume-creation");
         let (before, mut c) = (objects(&prepared, with_failed), prepared.clone());
         let (id, steps, _) = run(&mut c, &case, None);

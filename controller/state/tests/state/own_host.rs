@@ -4,15 +4,15 @@ use drover_proto::Code;
 use drover_proto::pool_mark::local_pool_name;
 use drover_proto::v1::command::Kind;
 use drover_proto::v1::{
-    CreateVolume, FailoverObstacle, HostSpec, NoteControllers, RaiseFeatureLevel, ReportVmRequest,
-    RestartPolicy, SnapshotUpdate, VmState, Volume, VolumeUpdate,
+    CreateVolume, FailoverObstacle, HostSpec, MigrationPhase, NoteControllers, RaiseFeatureLevel,
+    ReportVmRequest, RestartPolicy, SnapshotUpdate, VmState, Volume,
 };
 use drover_state::levels::OWN_HOST_RESTARTS;
 use drover_state::{grants, may_restart, needs_failover, vms_staying_down, vms_without_failover};
 
 use crate::common::*;
 use crate::leases::{confirm_off, set};
-use crate::volume_moves::{begin_move, copied};
+use crate::volume_moves::move_to;
 
 const LOCAL: &str = "local-host1";
 const SHARED: &str = "default";
@@ -51,13 +51,21 @@ fn running(restart: RestartPolicy, pool: &str) -> Cluster {
 }
 
 fn move_data(c: &mut Cluster, pool: &str) {
-    let copy = begin_move(c, "data", pool);
-    assert!(c.ok(copied("host1", "data", copy, VolumeUpdate::Filled)).current);
+    c.ok(move_to("data", pool));
+    let id = c.vm("vm1").migration.clone();
+    c.ok(advance(&id, MigrationPhase::Preparing, ""));
+    c.ok(advance(&id, MigrationPhase::PreCopy, "local"));
+    let Kind::CommitHandover(mut request) = commit(&id, "host1", "vm1", c.epoch("vm1") + 1) else {
+        unreachable!()
+    };
+    request.stored_disks = 1;
+    c.ok(Kind::CommitHandover(request));
+    c.ok(finish(&id, 10));
     assert_eq!(c.state.volume("data").unwrap().pool, pool);
 }
 
 fn confirm_lease(c: &mut Cluster, lease_revision: u64) {
-    let Kind::ReportVm(report) = report("host1", "vm1", 1, VmState::Running) else {
+    let Kind::ReportVm(report) = report("host1", "vm1", c.epoch("vm1"), VmState::Running) else {
         unreachable!()
     };
     c.ok(Kind::ReportVm(ReportVmRequest {
@@ -90,7 +98,7 @@ fn staying_down(c: &Cluster) -> Vec<(FailoverObstacle, Vec<String>)> {
 }
 
 #[test]
-fn only_a_writable_local_volume_removes_the_lease() {
+fn local_volume_removes_the_lease() {
     for restart in [RestartPolicy::OnFailure, RestartPolicy::Auto] {
         let local = running(restart, LOCAL);
         assert_eq!(local.vm("vm1").own_host_only(), FailoverObstacle::LocalVolume);
@@ -103,7 +111,34 @@ fn only_a_writable_local_volume_removes_the_lease() {
         let mut reader = cluster_at(OWN_HOST_RESTARTS);
         reader.ok(create_volume("data", LOCAL, BYTES));
         run_with(&mut reader, "vm1", restart, &["data:ro"]);
-        assert!(!is_granted_without_lease(&reader));
+        assert_eq!(is_granted_without_lease(&reader), restart == RestartPolicy::Auto);
+    }
+}
+
+#[test]
+fn auto_vm_has_no_lease_while_it_is_pinned() {
+    let mut c = running(RestartPolicy::Auto, SHARED);
+    c.ok(update("vm1", |vm| vm.host = Some("host1".into())));
+    assert_eq!(c.vm("vm1").own_host_only(), FailoverObstacle::Pinned);
+    assert!(is_granted_without_lease(&c));
+    assert_eq!(vms_without_failover(&c.state), None);
+    c.ok(update("vm1", |vm| vm.host = Some(String::new())));
+    assert!(!is_granted_without_lease(&c) && !would_fail_over(&c));
+    let revision = c.vm("vm1").lease_revision;
+    confirm_lease(&mut c, revision);
+    assert!(would_fail_over(&c));
+}
+
+#[test]
+fn guest_whose_older_vmm_keeps_its_lease_is_shut_down_before_the_quorum_ends() {
+    for (version, needs_quorum) in [("0.3.0+bd33f0e", 1), ("0.4.0", 0)] {
+        let mut c = running(RestartPolicy::OnFailure, LOCAL);
+        let Kind::ReportVm(mut report) = report("host1", "vm1", 1, VmState::Running) else {
+            unreachable!()
+        };
+        version.clone_into(&mut report.vmm.get_or_insert_default().version);
+        c.ok(Kind::ReportVm(report));
+        assert_eq!(c.state.vms_needing_quorum().count(), needs_quorum);
     }
 }
 

@@ -8,6 +8,7 @@ use crate::backup_support::{MIB, add_store, backed_up, backup_host, restore_as};
 use crate::common::*;
 use crate::conflict_samples::message;
 use crate::operations::{by_ada, clone_vm, cluster, record, settle, with_team};
+use crate::trash::undelete;
 
 fn protect_vm(name: &str, protected: bool) -> Kind {
     update(name, |vm| vm.protected = Some(protected))
@@ -66,6 +67,15 @@ fn protected_data_is_not_overwritten() {
         assert_guarded(&c, |on| protect_vm("vm1", on), &command);
         assert_guarded(&c, |on| protect_volume("data", on), &command);
     }
+}
+
+#[test]
+fn protected_data_is_not_replaced_from_the_trash() {
+    let (mut c, _) = with_copies();
+    c.ok(restore_disks("vm1", "a", ""));
+    settle(&mut c);
+    assert_guarded(&c, |on| protect_vm("vm1", on), &undelete("data", ""));
+    assert_guarded(&c, |on| protect_volume("data", on), &undelete("data", ""));
 }
 
 #[test]

@@ -17,6 +17,7 @@ const ALLOWED: &[(&str, usize)] = &[
     ("apply/failed_starts.rs", 2),
     ("apply/mod.rs", 2),
     ("apply/outages.rs", 1),
+    ("apply/trash/mod.rs", 1),
     ("apply/unreachable.rs", 1),
     ("backups/problems.rs", 1),
     ("backups/saved.rs", 1),

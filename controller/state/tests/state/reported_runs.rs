@@ -164,7 +164,7 @@ fn run_that_has_lost_a_volume_is_stray() {
         let runs = report.runs.as_mut().unwrap();
         (runs.ending, report.all) = (std::mem::take(&mut runs.vms), Vec::new());
     }));
-    assert_eq!(c.state.host_timeout_ms(), 33_000);
+    assert_eq!(c.state.host_timeout_ms(), 35_550);
     assert_stray_until_reported(&mut c);
 }
 

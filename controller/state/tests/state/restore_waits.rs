@@ -136,7 +136,7 @@ fn recovery_temporarily_raises_host_timeout_to_maximum() {
     let mut c = restored(&old.state, &old);
     recover(&mut c, &old.state, Some(true));
     let timeout_ms = |c: &Cluster| c.state.timeout_ms_of(c.state.host("host1").unwrap());
-    assert_eq!(timeout_ms(&c), 33_000);
+    assert_eq!(timeout_ms(&c), 35_550);
     let id = c.state.lease_change().unwrap().id;
     c.ok(Kind::EndLeaseChange(EndLeaseChange { id }));
     assert_eq!(timeout_ms(&c), old.state.host_timeout_ms());

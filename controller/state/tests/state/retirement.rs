@@ -356,7 +356,10 @@ fn draining_and_removing_host_preserves_data_and_running_vms() {
             w.c.ok(drain_with_data());
             w.finish_drain(watch)
         });
-        assert!(w.files_on_host1().is_empty(), "{:?}", w.files_on_host1());
+        // The trash stays, and leaves the cluster with the host.
+        let mut left = w.files_on_host1();
+        left.retain(|(_, name, content)| !w.c.state.is_in_trash(name, *content));
+        assert!(left.is_empty(), "{left:?}");
         insist(&mut w, |w| {
             w.c.apply(remove_host1(false)).err().map(|fault| fault.message)
         });

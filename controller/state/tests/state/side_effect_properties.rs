@@ -62,6 +62,8 @@ struct Seen {
     teams: BTreeSet<String>,
     data: BTreeMap<String, Data>,
     forwards: BTreeMap<String, Forward>,
+    /// The subjects of the trash's entries.
+    trash: BTreeSet<String>,
 }
 
 /// The teams that may make this request.
@@ -172,6 +174,11 @@ impl Seen {
                 add(&status.uuid, format!("backups/{}", status.vm), teams, Some(0));
             }
         }
+        let entries = state.list_trash(&drover_state::access::Permissions::of_certificate());
+        self.trash = entries
+            .iter()
+            .map(|entry| format!("trash/{}", entry.id))
+            .collect();
     }
 
     /// The MACs of one end of a connection. `None` if there is no such VM.
@@ -335,6 +342,8 @@ impl Outcome {
                 changes.push((old.subject.as_str(), old.content.is_some()));
             }
         }
+        let given_up = self.before.trash.difference(&self.after.trash);
+        changes.extend(given_up.map(|entry| (entry.as_str(), true)));
         self.compare(&[Effect::DataDeleted], &changes);
     }
 }

@@ -4,13 +4,13 @@ use drover_proto::Code;
 use drover_proto::space::Space;
 use drover_proto::trash::{RETENTION_MS_DEFAULT, entry_number};
 use drover_proto::v1::command::Kind;
-use drover_proto::v1::{PoolStatus, Role, RoleBinding, VmState, Volume, VolumeUpdate};
+use drover_proto::v1::{PoolFile, PoolStatus, Role, RoleBinding, VmState, Volume, VolumeUpdate};
 use drover_state::access::Permissions;
 use drover_state::levels::TRASH;
 use drover_state::limits::{TRASH_BYTES_MAX, TRASH_ENTRY_BYTES_MIN};
 use drover_state::{State, broken_references, trash_space, uuid_of};
 
-use crate::adoption::{end, restored};
+use crate::adoption::{end, folder, report_pool, restored, with_snapshot};
 use crate::backup_restores::spec;
 use crate::backup_support::{
     MIB, backed_up, empty_cluster, end_job, end_removals, halt, restore_as, with_vm, with_vm_at,
@@ -34,6 +34,10 @@ pub fn empty(name: &str) -> Kind {
 
 pub fn retention(ms: u64) -> Kind {
     Kind::UpdateSettings(message!(UpdateSettingsRequest, trash_retention_ms: ms))
+}
+
+fn open_images() -> Kind {
+    Kind::UpdateSettings(message!(UpdateSettingsRequest, team_images: true))
 }
 
 fn ids(c: &Cluster) -> Vec<String> {
@@ -83,9 +87,12 @@ fn deleted_vm_comes_back_stopped_with_its_identity_disks_and_ports() {
 
     let change = c.ok(undelete("vm1", "")).trash_change.unwrap();
     assert_eq!((change.entry_count, change.notes), (2, vec![]));
+    // The devices get the slots that their order has implied.
+    let mut expected = vm.spec.clone().unwrap();
+    (expected.disks[0].slot, expected.nics[0].slot) = (1, 2);
     assert_eq!(
-        (c.vm("vm1").state(), &c.vm("vm1").spec),
-        (VmState::Stopped, &vm.spec)
+        (c.vm("vm1").state(), spec(&c, "vm1")),
+        (VmState::Stopped, &expected)
     );
     assert_eq!(
         (data(&c).content_id, data(&c).uuid),
@@ -231,6 +238,21 @@ fn repeated_restores_in_another_cluster_leave_one_volume() {
 }
 
 #[test]
+fn repeated_restores_in_another_cluster_also_replace_a_read_only_disk() {
+    let mut source = backed_up(&mut with_vm(), "vm1");
+    source.vm.as_mut().unwrap().spec.as_mut().unwrap().disks[0].read_only = true;
+    let mut c = empty_cluster("standby");
+    c.ok(create_network("net", 5, "10.1.0.0/24"));
+    for _ in 0..3 {
+        c.ok(restore_as(&source, ""));
+        end_job(&mut c, None);
+        end_removals(&mut c);
+    }
+    assert_eq!(c.state.volumes_with_users().len(), 1);
+    assert_eq!(ids(&c), ["data@1", "data@2"]);
+}
+
+#[test]
 fn repeated_restores_of_a_deleted_vm_leave_one_volume() {
     let mut c = with_vm();
     let source = backed_up(&mut c, "vm1");
@@ -265,6 +287,12 @@ fn team_sees_restores_and_empties_only_its_own_entries() {
             Code::TrashEntryNotFound
         );
     }
+    // The name of its kernel may have been reused, so the team needs access to that image.
+    assert_eq!(
+        by_ada(&mut c, &token, undelete("vm1", "")).unwrap_err().code,
+        Code::Denied
+    );
+    c.ok(open_images());
     by_ada(&mut c.clone(), &token, undelete("vm1", "")).unwrap();
     by_ada(&mut c, &token, empty("")).unwrap();
     assert_eq!(ids(&c), ["secret@1"]);
@@ -291,6 +319,7 @@ fn team_cannot_restore_a_vm_whose_volume_has_another_owner_now() {
 #[test]
 fn quota_is_free_at_once_and_checked_again_by_a_restore() {
     let (mut c, token) = with_team();
+    c.ok(open_images());
     c.ok(quota([1, 0, 0]));
     delete_vm1_and_data(&mut c);
     assert_eq!(used(&c), [0, 0, 0]);
@@ -392,6 +421,35 @@ fn restored_cluster_removes_no_data_that_may_have_left_the_trash_since_its_backu
     lost.ok(undelete("vm1", ""));
     let c = restored(&backup, &lost);
     assert_eq!((ids(&c), without_audit(&c.state).removals), (vec![], vec![]));
+}
+
+#[test]
+fn restored_cluster_gives_a_volume_the_data_that_was_written_last() {
+    let mut lost = with_snapshot();
+    lost.ok(Kind::SetVolumeProtection(
+        message!(SetVolumeProtectionRequest, name: "db", protected: true),
+    ));
+    let recorded = folder(&lost.state, "db");
+    let uuid = lost.state.volume("db").unwrap().uuid.clone();
+    // The recorded file, two restores of snapshots, and the restore of a backup.
+    let contents = [recorded.files[0].content_id, 2, 3, 9_000_000_000_000_000];
+    for current in contents {
+        let mut found = recorded.clone();
+        found.writer_generation += 2;
+        let file = |content_id| PoolFile {
+            content_id,
+            size_bytes: recorded.files[0].size_bytes,
+            identity: Some(message!(VolumeIdentity, uuid: uuid.clone())),
+            writer_generation: found.writer_generation - u64::from(content_id != current),
+        };
+        found.files = contents.map(file).into();
+        let mut c = restored(&lost.state, &lost);
+        for host in ["host1", "host2"] {
+            report_pool(&mut c, host, vec![found.clone()]);
+            let volume = c.state.volume("db").unwrap();
+            assert_eq!((volume.content_id, volume.protected), (current, true));
+        }
+    }
 }
 
 #[test]

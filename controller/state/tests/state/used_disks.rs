@@ -68,3 +68,33 @@ fn a_clone_gets_the_omitted_seed_unless_the_user_has_declined_it() {
         c.ok(update("web", |change| change.clear_cloud_init = true));
     }
 }
+
+#[test]
+fn a_vm_without_a_seed_gets_the_addresses_that_its_guest_is_configured_for() {
+    let mut c = cluster();
+    c.ok(Kind::RegisterHost(HostSpec {
+        supports_firmware: true,
+        firmware: vec!["bios".into(), "uefi".into()],
+        networks: vec!["net".into()],
+        ..able_host("host1")
+    }));
+    c.ok(create_network("net", 5, "10.1.0.0/24"));
+    let create = |c: &mut Cluster, name: &str, ip: &str, is_default: bool| {
+        let Kind::CreateVm(mut create) = create_with_seed(name, ["used", "data"], is_default) else {
+            unreachable!()
+        };
+        create.spec.as_mut().unwrap().nics = vec![message!(VmNic, network: "net", ip: ip)];
+        c.ok(Kind::CreateVm(create));
+        let nic = &spec(c, name).nics[0];
+        (nic.mac.clone(), nic.ip.clone())
+    };
+    let former = create(&mut c, "first", "10.1.0.77", false);
+    c.ok(delete("first"));
+    assert_eq!(create(&mut c.clone(), "second", "", true), former);
+    assert_eq!(
+        create(&mut c.clone(), "second", "10.1.0.9", true),
+        (former.0.clone(), "10.1.0.9".into())
+    );
+    let (mac, ip) = create(&mut c, "second", "", false);
+    assert!(mac != former.0 && ip != former.1);
+}

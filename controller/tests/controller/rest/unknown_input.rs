@@ -40,6 +40,13 @@ async fn every_route_refuses_unknown_parameters_and_keys() {
             let path = path
                 .replace("/protocol/port", "/tcp/80")
                 .replace("/kind/", "/image/");
+            // The same goes for a parameter that is required.
+            let query = if method == Method::DELETE && path == "/silences" {
+                "?subject=vm/db"
+            } else {
+                ""
+            };
+            let path = path + query;
             let reply = admin
                 .change(method.clone(), &path, json!({"pretend": true}))
                 .await;

@@ -117,8 +117,8 @@ export interface paths {
         put?: never;
         /**
          * Add a backup store
-         * @description The leader tests the store, and refuses credentials, a recovery key or settings that do not work. Save the key first: no
-         *     request returns it, and without it the backups are lost with the cluster.
+         * @description The leader tests the store, and refuses credentials, a recovery key or settings that do not work. Keep a copy of the key
+         *     outside the cluster: without it, the backups are lost with the cluster.
          */
         post: operations["add_backup_store"];
         /**
@@ -149,6 +149,29 @@ export interface paths {
          * @description The test uses files of its own, and changes no backup. It can take 50 seconds.
          */
         post: operations["check_backup_store"];
+        delete?: never;
+        options?: never;
+        head?: never;
+        patch?: never;
+        trace?: never;
+    };
+    "/api/v1/backup-stores/{store}/export-key": {
+        parameters: {
+            query?: never;
+            header?: never;
+            path: {
+                /** @description Name of the backup store */
+                store: string;
+            };
+            cookie?: never;
+        };
+        get?: never;
+        put?: never;
+        /**
+         * Export the recovery key of a backup store
+         * @description The audit log records the export.
+         */
+        post: operations["export_recovery_key"];
         delete?: never;
         options?: never;
         head?: never;
@@ -267,6 +290,26 @@ export interface paths {
          * @description The controllers then renew the certificates of all hosts and controllers.
          */
         post: operations["set_authority"];
+        delete?: never;
+        options?: never;
+        head?: never;
+        patch?: never;
+        trace?: never;
+    };
+    "/api/v1/cluster/authority/export": {
+        parameters: {
+            query?: never;
+            header?: never;
+            path?: never;
+            cookie?: never;
+        };
+        get?: never;
+        put?: never;
+        /**
+         * Export the cluster's CA with its private key
+         * @description With these files, `ctl ca issue` issues certificates, and `ctl ca renew` replaces the CA. The audit log records the export.
+         */
+        post: operations["export_authority"];
         delete?: never;
         options?: never;
         head?: never;
@@ -403,7 +446,7 @@ export interface paths {
         delete?: never;
         options?: never;
         head?: never;
-        /** Change the lease, the witnesses, the automatic fence, the start delay, the migration policy or teams' images */
+        /** Change the lease, the witnesses, the automatic fence, the start delay, the trash, the migration policy or teams' images */
         patch: operations["change_settings"];
         trace?: never;
     };
@@ -501,6 +544,26 @@ export interface paths {
         head?: never;
         /** Change the address of a controller */
         patch: operations["move_controller"];
+        trace?: never;
+    };
+    "/api/v1/empty-trash": {
+        parameters: {
+            query?: never;
+            header?: never;
+            path?: never;
+            cookie?: never;
+        };
+        get?: never;
+        put?: never;
+        /**
+         * Delete all entries of the trash with their data
+         * @description A team deletes only its own entries.
+         */
+        post: operations["empty_trash"];
+        delete?: never;
+        options?: never;
+        head?: never;
+        patch?: never;
         trace?: never;
     };
     "/api/v1/events": {
@@ -1033,7 +1096,8 @@ export interface paths {
         };
         /**
          * List the images with the hosts that have them
-         * @description A team does not see images that were uploaded or downloaded for one VM.
+         * @description A team sees the images that are published to it. With `team_images` it also sees the others, except those that were
+         *     uploaded or downloaded for one VM.
          */
         get: operations["list_images"];
         put?: never;
@@ -1667,7 +1731,7 @@ export interface paths {
         get: operations["list_publications"];
         put?: never;
         /**
-         * Publish a template, disk image or network to teams
+         * Publish a template, image or network to teams
          * @description The teams can read all data on the disks of a template, and in an image.
          */
         post: operations["publish"];
@@ -1885,7 +1949,8 @@ export interface paths {
         put?: never;
         /**
          * Restore a snapshot, in place or as a new VM
-         * @description With a snapshot of memory the VM starts. With a snapshot of only disks it stays stopped, and a new VM gets new addresses.
+         * @description With a snapshot of memory the VM starts. With `disks_only`, or a snapshot of only disks, it stays stopped, and a new VM
+         *     gets new addresses. A restore that fails changes no disk, and deletes its new VM.
          */
         post: operations["restore_snapshot"];
         delete?: never;
@@ -1930,6 +1995,73 @@ export interface paths {
         post?: never;
         /** Revoke a token, or end a session */
         delete: operations["revoke_token"];
+        options?: never;
+        head?: never;
+        patch?: never;
+        trace?: never;
+    };
+    "/api/v1/trash": {
+        parameters: {
+            query?: never;
+            header?: never;
+            path?: never;
+            cookie?: never;
+        };
+        /**
+         * List the trash, oldest entries first
+         * @description A team sees only its own entries.
+         */
+        get: operations["list_trash"];
+        put?: never;
+        post?: never;
+        delete?: never;
+        options?: never;
+        head?: never;
+        patch?: never;
+        trace?: never;
+    };
+    "/api/v1/trash/{entry}": {
+        parameters: {
+            query?: never;
+            header?: never;
+            path: {
+                /** @description ID of an entry of the trash, such as `db@7`, or its name */
+                entry: string;
+            };
+            cookie?: never;
+        };
+        get?: never;
+        put?: never;
+        post?: never;
+        /**
+         * Delete an entry of the trash with its data
+         * @description A name instead of an ID deletes all entries with that name.
+         */
+        delete: operations["delete_trash_entry"];
+        options?: never;
+        head?: never;
+        patch?: never;
+        trace?: never;
+    };
+    "/api/v1/trash/{entry}/restore": {
+        parameters: {
+            query?: never;
+            header?: never;
+            path: {
+                /** @description ID of an entry of the trash, such as `db@7`, or its name */
+                entry: string;
+            };
+            cookie?: never;
+        };
+        get?: never;
+        put?: never;
+        /**
+         * Restore an entry of the trash
+         * @description A VM comes back stopped, with its deleted volumes. A replaced disk changes places with its volume's current data.
+         *     A name instead of an ID means the newest VM with that name, or else the newest entry.
+         */
+        post: operations["restore_from_trash"];
+        delete?: never;
         options?: never;
         head?: never;
         patch?: never;
@@ -2008,7 +2140,7 @@ export interface paths {
         put?: never;
         post?: never;
         /**
-         * Stop and delete a VM
+         * Stop a VM, and move it to the trash
          * @description Its volumes and snapshots remain; `left_behind` lists them.
          */
         delete: operations["delete_vm"];
@@ -2258,6 +2390,7 @@ export interface paths {
         /**
          * Attach a volume as a disk
          * @description If the VM runs, a volume local to another host is moved first. The response then has an `operation` but not the disk.
+         *     For a disk that is `detaching`, the request withdraws the detach.
          */
         post: operations["attach_disk"];
         delete?: never;
@@ -2796,7 +2929,7 @@ export interface paths {
         get: operations["get_volume"];
         put?: never;
         post?: never;
-        /** Delete a volume and its data */
+        /** Move a volume to the trash */
         delete: operations["delete_volume"];
         options?: never;
         head?: never;
@@ -2890,6 +3023,26 @@ export interface paths {
         put?: never;
         /** Cancel the move of a volume */
         post: operations["cancel_volume_move"];
+        delete?: never;
+        options?: never;
+        head?: never;
+        patch?: never;
+        trace?: never;
+    };
+    "/api/v1/volumes/{volume}/protection": {
+        parameters: {
+            query?: never;
+            header?: never;
+            path: {
+                /** @description Name of the volume */
+                volume: string;
+            };
+            cookie?: never;
+        };
+        get?: never;
+        put?: never;
+        /** Protect a volume from deletion and restores, or end its protection */
+        post: operations["set_volume_protection"];
         delete?: never;
         options?: never;
         head?: never;
@@ -3798,6 +3951,7 @@ export interface components {
             members: components["schemas"]["MemberView"][];
             no_failover: components["schemas"]["ReasonView"] | null;
             no_spare: components["schemas"]["ReasonView"] | null;
+            no_state_backup: components["schemas"]["ReasonView"] | null;
             /** @description Placement policy. */
             policy: components["schemas"]["PolicyView"];
             /** @description Whether the controllers renew their own certificates and those of the hosts. */
@@ -3809,6 +3963,11 @@ export interface components {
             side_effects?: components["schemas"]["SideEffectView"][];
             /** @description Whether `no_spare` was computed. */
             spare_known: boolean;
+            /**
+             * @description Running VMs that would stay down after the loss of their host, grouped by the reason; empty if there are none, or if
+             *     `spare_known` is false.
+             */
+            staying_down: components["schemas"]["VmsStayingDownView"][];
             /**
              * Format: int64
              * @description Current Raft term.
@@ -3961,6 +4120,8 @@ export interface components {
         };
         /** @description A disk of a VM. */
         DiskView: {
+            /** @description Whether the guest was asked to release the disk, and still has it. Attaching the disk again withdraws the request. */
+            detaching: boolean;
             /**
              * @description Reason why the disk could not be attached or resized, or why the guest waits for it; null if there is no
              *     problem.
@@ -4180,6 +4341,47 @@ export interface components {
             hosts: components["schemas"]["HostFitView"][];
             /** @description Name of the VM. */
             vm: string;
+        };
+        /** @description The certificate authority (CA) of the cluster with its private key, as `ctl ca` stores it. */
+        ExportedAuthority: {
+            /** @description Certificate of the CA, followed by those of its predecessors, in PEM: the file `ca.pem`. */
+            certificate: string;
+            /** @description Certificates of the CA that its predecessors have signed, in PEM: the file `ca-chain.pem`; null for the first CA. */
+            chain?: string | null;
+            /** @description Private key of the CA, in PEM: the file `ca.key`. Anyone who has it can administer the cluster. */
+            key: string;
+            /** @description Side effects of the request; only in the result of a change, and absent if there are none. */
+            side_effects?: components["schemas"]["SideEffectView"][];
+        };
+        /** @description The recovery key of a backup store. */
+        ExportedRecoveryKey: {
+            /** @description The key, in 64 hexadecimal digits. It opens all backups in the store. */
+            recovery_key: string;
+            /** @description Side effects of the request; only in the result of a change, and absent if there are none. */
+            side_effects?: components["schemas"]["SideEffectView"][];
+        };
+        /**
+         * @description Reason why a VM would stay down after the loss of its host.
+         *
+         *     - `local-volume`: Only one host has one of its volumes.
+         *     - `nbd-export`: It has the restart policy `auto`, and writes to an NBD export.
+         *     - `controller-machine`: It has the restart policy `auto`, and the loss of one controller's machine would pause it.
+         *     - `restart-never`: It has the restart policy `never`.
+         *     - `pinned`: It is pinned to a host.
+         *     - `lease-unconfirmed`: Its host has not confirmed its lease yet.
+         *     - `no-quorum`: The controllers or the witnesses would lose their majority with its host.
+         *     - `no-host`: No other host is suitable.
+         *     - `no-capacity`: The other hosts lack the capacity.
+         *     - `unspecified`: A value that this version does not know.
+         * @enum {string}
+         */
+        FailoverObstacle: "local-volume" | "nbd-export" | "controller-machine" | "restart-never" | "pinned" | "lease-unconfirmed" | "no-quorum" | "no-host" | "no-capacity" | "unspecified";
+        /** @description An obstacle to failover, and its remedy. */
+        FailoverObstacleView: {
+            /** @description Kind of the obstacle. */
+            kind: components["schemas"]["FailoverObstacle"];
+            /** @description Description of the obstacle and its remedy. */
+            message: string;
         };
         /** @description A request to hold or release the feature level. */
         FeatureLevelChange: {
@@ -5399,7 +5601,7 @@ export interface components {
             certificate: string;
             /** @description Certificates of the CA that its predecessors have signed, in PEM: the file `ca-chain.pem`. Absent for the first CA. */
             chain?: string | null;
-            /** @description Private key of the CA, in PEM: the file `ca.key`. It is never returned, except in cluster backups. */
+            /** @description Private key of the CA, in PEM: the file `ca.key`. Only an export and cluster backups return it. */
             key: string;
         };
         /** @description The address and the credentials of a Redfish BMC. */
@@ -5627,7 +5829,6 @@ export interface components {
         /**
          * @description A new network.
          * @example {
-         *       "isolate": true,
          *       "name": "lan",
          *       "nat": true
          *     }
@@ -5669,10 +5870,10 @@ export interface components {
              */
             gateway?: string | null;
             /**
-             * @description Keep VMs away from private addresses, hosts, controllers and storage. Requires `nat`.
-             * @default false
+             * @description Keep VMs away from private addresses, hosts, controllers and storage. Requires `nat`. Default: true with `nat`.
+             * @default null
              */
-            isolate?: boolean;
+            isolate?: boolean | null;
             /** @default null */
             kind?: components["schemas"]["NetworkKind"] | null;
             /**
@@ -5963,7 +6164,6 @@ export interface components {
          *           "network": "lan"
          *         }
          *       ],
-         *       "restart": "on-failure",
          *       "start": true,
          *       "vcpus": 2
          *     }
@@ -6136,6 +6336,8 @@ export interface components {
         NicView: {
             /** @description Further IP addresses and CIDRs that the guest may send from. */
             addresses: string[];
+            /** @description Whether the guest was asked to release the NIC, and still has it. */
+            detaching: boolean;
             /** @description IPv4 address assigned to the NIC; null if the network has no subnet. */
             ip: string | null;
             limits: components["schemas"]["IoLimitsView"] | null;
@@ -6529,6 +6731,13 @@ export interface components {
         Page_TokenView: {
             /** @description Items of this page, in the order of the list. */
             items: components["schemas"]["TokenView"][];
+            /** @description Value to pass as `page_token` for the next page; null if this is the last page. */
+            next_page: string | null;
+        };
+        /** @description One page of a list. */
+        Page_TrashEntryView: {
+            /** @description Items of this page, in the order of the list. */
+            items: components["schemas"]["TrashEntryView"][];
             /** @description Value to pass as `page_token` for the next page; null if this is the last page. */
             next_page: string | null;
         };
@@ -7107,9 +7316,10 @@ export interface components {
          *
          *     - `never`: Do not restart the VM.
          *     - `on-failure`: Restart the VM on any suitable host.
+         *     - `auto`: Like `on-failure`, but restart the VM only on its own host while it writes to an NBD export, or while the loss of one controller's machine would pause it.
          * @enum {string}
          */
-        RestartPolicy: "never" | "on-failure";
+        RestartPolicy: "never" | "on-failure" | "auto";
         /**
          * @description The options of restoring a snapshot.
          * @example {
@@ -7123,6 +7333,11 @@ export interface components {
              * @default null
              */
             clone?: string | null;
+            /**
+             * @description Restore only the disks and the specification, without the memory. Needed if no host has a CPU that suits the snapshot.
+             * @default false
+             */
+            disks_only?: boolean;
             /**
              * @description Create the new VM with the links of all NICs down.
              * @default false
@@ -7221,8 +7436,14 @@ export interface components {
              *     milliseconds; at most 3600000.
              */
             start_delay_ms?: number | null;
-            /** @description Whether teams may create volumes from disk images, which lets them read the images' contents. */
+            /** @description Whether teams may use, and so read, images that are not published to them. */
             team_images?: boolean | null;
+            /**
+             * Format: int64
+             * @description Time for which entries stay in the trash, in milliseconds; at most 365 days. It also applies to existing entries, and
+             *     0 turns the trash off.
+             */
+            trash_retention_ms?: number | null;
             witnesses?: components["schemas"]["NewWitnessChoice"] | null;
         };
         /** @description The settings of the cluster. */
@@ -7277,8 +7498,13 @@ export interface components {
              * @description Time allowed from the pause of a migration's source to the hand-over, in milliseconds.
              */
             switchover_timeout_ms: number;
-            /** @description Whether teams may create volumes from disk images, and so read these. */
+            /** @description Whether teams may use, and so read, images that are not published to them. */
             team_images: boolean;
+            /**
+             * Format: int64
+             * @description Time for which deleted VMs and volumes, and replaced disks, stay in the trash, in milliseconds; 0: there is no trash.
+             */
+            trash_retention_ms: number;
         };
         /**
          * @description How urgent a problem is.
@@ -7539,6 +7765,8 @@ export interface components {
             placement_rules: components["schemas"]["PlacementRuleView"][];
             /** @description Priority for placement when capacity is short. */
             priority: components["schemas"]["Priority"];
+            /** @description Whether the cluster refuses to delete the VM, and to replace or abandon the data of its writable disks. */
+            protected: boolean;
             /** @description Restart policy. */
             restart: components["schemas"]["RestartPolicy"];
             /** @description Whether the VM has a random number device. */
@@ -7625,6 +7853,68 @@ export interface components {
             side_effects?: components["schemas"]["SideEffectView"][];
             /** @description Name of the user who owns the token. */
             user: string;
+        };
+        /** @description The result of restoring or deleting entries of the trash. */
+        TrashChangeView: {
+            /** @description The first 32 entries that have left the trash. A restored one has the name that its object has now. */
+            entries: components["schemas"]["TrashEntryView"][];
+            /**
+             * Format: int32
+             * @description Number of all entries that have left the trash.
+             */
+            entry_count: number;
+            /** @description Settings that a restore has changed or left out. */
+            notes: components["schemas"]["ReasonView"][];
+            /** @description Side effects of the request; only in the result of a change, and absent if there are none. */
+            side_effects?: components["schemas"]["SideEffectView"][];
+        };
+        /** @description A deleted VM or volume, or the data that a restore has replaced. */
+        TrashEntryView: {
+            /** @description Caller that has deleted or replaced the object, such as `user/admin`. */
+            deleted_by: string;
+            /**
+             * Format: int64
+             * @description Time of the deletion, in Unix milliseconds.
+             */
+            deleted_ms: number;
+            /**
+             * Format: int64
+             * @description Time at which the cluster deletes the entry, in Unix milliseconds. It does so earlier if the pool is short of space.
+             */
+            expires_ms: number;
+            /** @description ID of the entry, such as `db@7`. It is never reused. */
+            id: string;
+            /** @description Kind of the entry. */
+            kind: components["schemas"]["TrashKind"];
+            /** @description Labels whose roles apply to the entry. */
+            labels: string[];
+            /** @description Name of the VM or volume. */
+            name: string;
+            /** @description Name of the pool that stores the data; null for a VM. */
+            pool: string | null;
+            /**
+             * Format: int64
+             * @description Size of the disk that a guest sees, in bytes; null for a VM. The data may take less space.
+             */
+            size_bytes: number | null;
+        };
+        /**
+         * @description The kind of an entry of the trash.
+         *
+         *     - `vm`: The configuration of a deleted VM.
+         *     - `volume`: A deleted volume.
+         *     - `replaced-disk`: The data that a volume had before a restore.
+         *     - `uefi-variables`: The volume with the UEFI variables of a deleted or restored VM.
+         * @enum {string}
+         */
+        TrashKind: "vm" | "volume" | "replaced-disk" | "uefi-variables";
+        /** @description Options of a restore from the trash. */
+        TrashRestoration: {
+            /**
+             * @description Name of the restored VM or volume. Default: its previous name.
+             * @default null
+             */
+            new_name?: string | null;
         };
         /** @description A lost host that waits for the confirmation that it is off. */
         UndecidedHostView: {
@@ -7886,6 +8176,8 @@ export interface components {
             /** @description Placement rules that replace all current rules. Cannot be combined with `rules`. */
             placement_rules?: components["schemas"]["NewPlacementRule"][] | null;
             priority?: components["schemas"]["Priority"] | null;
+            /** @description Whether the cluster refuses to delete the VM, and to replace or abandon the data of its writable disks. */
+            protected?: boolean | null;
             restart?: components["schemas"]["RestartPolicy"] | null;
             /**
              * @description Placement rules as text, such as `apart db (preferred)`, that replace all current rules. Cannot be combined with
@@ -8000,6 +8292,7 @@ export interface components {
             operation: string | null;
             /** @description CPU features that the guest sees in addition to its CPU profile, because all hosts had them when it booted. */
             optional_cpu_features: string[];
+            own_host_only: components["schemas"]["FailoverObstacleView"] | null;
             /** @description Host and run epoch of the current or last run. */
             placement: components["schemas"]["PlacementView"];
             reason: components["schemas"]["ReasonView"] | null;
@@ -8030,6 +8323,8 @@ export interface components {
             started_ms: number | null;
             /** @description Current state of the VM. */
             state: components["schemas"]["VmState"];
+            /** @description ID of the VM's entry in the trash; null except in the answer to a deletion that has created one. */
+            trash_entry: string | null;
             /**
              * @description Whether the VMM installed on the host differs from the running one; null if either is unknown. Computed only
              *     when a single VM is shown.
@@ -8052,6 +8347,18 @@ export interface components {
             build: string | null;
             /** @description Version number, such as `0.1.0`. */
             version: string;
+        };
+        /** @description The running VMs that would stay down after the loss of their host for one reason. */
+        VmsStayingDownView: {
+            /** @description Names of the first VMs, sorted; at most 8. */
+            names: string[];
+            /** @description First obstacle of these VMs. */
+            obstacle: components["schemas"]["FailoverObstacleView"];
+            /**
+             * Format: int32
+             * @description Number of VMs.
+             */
+            vms: number;
         };
         /** @description The backup setting of a volume. */
         VolumeBackupSetting: {
@@ -8076,6 +8383,11 @@ export interface components {
             content: number;
             /** @description Name of the target pool. */
             pool: string;
+        };
+        /** @description The protection of a volume. */
+        VolumeProtection: {
+            /** @description Whether the cluster refuses to delete the volume, and to replace or abandon its data. */
+            protected: boolean;
         };
         /**
          * @description State of a volume.
@@ -8127,6 +8439,8 @@ export interface components {
              */
             pool_size_bytes: number | null;
             progress: components["schemas"]["BytesView"] | null;
+            /** @description Whether the cluster refuses to delete the volume, and to replace or abandon its data. */
+            protected: boolean;
             /** @description Whether the volume is on a read-only NBD export. */
             read_only: boolean;
             reason: components["schemas"]["ReasonView"] | null;
@@ -8147,6 +8461,8 @@ export interface components {
             state: components["schemas"]["VolumeState"];
             /** @description Name of the volume's folder or RBD images. A rename does not change it. */
             stored_name: string;
+            /** @description ID of the volume's entry in the trash; null except in the answer to a deletion that has created one. */
+            trash_entry: string | null;
             /**
              * @description Reason why no VM can use the volume now, whatever `state` is: the only host of its pool is down, or cannot use the
              *     pool. Null otherwise.
@@ -8595,6 +8911,35 @@ export interface operations {
             default: components["responses"]["Refusal"];
         };
     };
+    export_recovery_key: {
+        parameters: {
+            query?: never;
+            header?: {
+                /** @description Client-chosen ID of this change, at most 120 characters. A retry with the same ID changes nothing and returns the first answer. */
+                "Idempotency-Key"?: components["parameters"]["IdempotencyKey"];
+                /** @description ETag from an earlier answer, or a list of them. The change is refused with status 412 if the object's configuration has changed since. */
+                "If-Match"?: components["parameters"]["IfMatch"];
+            };
+            path: {
+                /** @description Name of the backup store */
+                store: string;
+            };
+            cookie?: never;
+        };
+        requestBody?: never;
+        responses: {
+            /** @description Success */
+            200: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": components["schemas"]["ExportedRecoveryKey"];
+                };
+            };
+            default: components["responses"]["Refusal"];
+        };
+    };
     undelete_backup_store: {
         parameters: {
             query?: never;
@@ -8741,6 +9086,32 @@ export interface operations {
                 };
                 content: {
                     "application/json": components["schemas"]["ClusterView"];
+                };
+            };
+            default: components["responses"]["Refusal"];
+        };
+    };
+    export_authority: {
+        parameters: {
+            query?: never;
+            header?: {
+                /** @description Client-chosen ID of this change, at most 120 characters. A retry with the same ID changes nothing and returns the first answer. */
+                "Idempotency-Key"?: components["parameters"]["IdempotencyKey"];
+                /** @description ETag from an earlier answer, or a list of them. The change is refused with status 412 if the object's configuration has changed since. */
+                "If-Match"?: components["parameters"]["IfMatch"];
+            };
+            path?: never;
+            cookie?: never;
+        };
+        requestBody?: never;
+        responses: {
+            /** @description Success */
+            200: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": components["schemas"]["ExportedAuthority"];
                 };
             };
             default: components["responses"]["Refusal"];
@@ -9138,6 +9509,32 @@ export interface operations {
                 };
                 content: {
                     "application/json": components["schemas"]["ClusterView"];
+                };
+            };
+            default: components["responses"]["Refusal"];
+        };
+    };
+    empty_trash: {
+        parameters: {
+            query?: never;
+            header?: {
+                /** @description Client-chosen ID of this change, at most 120 characters. A retry with the same ID changes nothing and returns the first answer. */
+                "Idempotency-Key"?: components["parameters"]["IdempotencyKey"];
+                /** @description ETag from an earlier answer, or a list of them. The change is refused with status 412 if the object's configuration has changed since. */
+                "If-Match"?: components["parameters"]["IfMatch"];
+            };
+            path?: never;
+            cookie?: never;
+        };
+        requestBody?: never;
+        responses: {
+            /** @description Success */
+            200: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": components["schemas"]["TrashChangeView"];
                 };
             };
             default: components["responses"]["Refusal"];
@@ -11795,6 +12192,96 @@ export interface operations {
             default: components["responses"]["Refusal"];
         };
     };
+    list_trash: {
+        parameters: {
+            query?: {
+                /** @description Maximum number of items in a page, 1 to 1000. Default: 100. */
+                limit?: number;
+                /** @description Value of `next_page` from the previous page. */
+                page_token?: string;
+                /** @description Include every change accepted before this request. Otherwise the list may lag slightly. */
+                consistent?: boolean;
+            };
+            header?: never;
+            path?: never;
+            cookie?: never;
+        };
+        requestBody?: never;
+        responses: {
+            /** @description Success */
+            200: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": components["schemas"]["Page_TrashEntryView"];
+                };
+            };
+            default: components["responses"]["Refusal"];
+        };
+    };
+    delete_trash_entry: {
+        parameters: {
+            query?: never;
+            header?: {
+                /** @description Client-chosen ID of this change, at most 120 characters. A retry with the same ID changes nothing and returns the first answer. */
+                "Idempotency-Key"?: components["parameters"]["IdempotencyKey"];
+                /** @description ETag from an earlier answer, or a list of them. The change is refused with status 412 if the object's configuration has changed since. */
+                "If-Match"?: components["parameters"]["IfMatch"];
+            };
+            path: {
+                /** @description ID of an entry of the trash, such as `db@7`, or its name */
+                entry: string;
+            };
+            cookie?: never;
+        };
+        requestBody?: never;
+        responses: {
+            /** @description Success */
+            200: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": components["schemas"]["TrashChangeView"];
+                };
+            };
+            default: components["responses"]["Refusal"];
+        };
+    };
+    restore_from_trash: {
+        parameters: {
+            query?: never;
+            header?: {
+                /** @description Client-chosen ID of this change, at most 120 characters. A retry with the same ID changes nothing and returns the first answer. */
+                "Idempotency-Key"?: components["parameters"]["IdempotencyKey"];
+                /** @description ETag from an earlier answer, or a list of them. The change is refused with status 412 if the object's configuration has changed since. */
+                "If-Match"?: components["parameters"]["IfMatch"];
+            };
+            path: {
+                /** @description ID of an entry of the trash, such as `db@7`, or its name */
+                entry: string;
+            };
+            cookie?: never;
+        };
+        requestBody?: {
+            content: {
+                "application/json": components["schemas"]["TrashRestoration"] | null;
+            };
+        };
+        responses: {
+            /** @description Success */
+            200: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": components["schemas"]["TrashChangeView"];
+                };
+            };
+            default: components["responses"]["Refusal"];
+        };
+    };
     list_users: {
         parameters: {
             query?: {
@@ -12039,7 +12526,10 @@ export interface operations {
     };
     delete_vm: {
         parameters: {
-            query?: never;
+            query?: {
+                /** @description Skip the trash. */
+                purge?: boolean;
+            };
             header?: {
                 /** @description Client-chosen ID of this change, at most 120 characters. A retry with the same ID changes nothing and returns the first answer. */
                 "Idempotency-Key"?: components["parameters"]["IdempotencyKey"];
@@ -13204,8 +13694,10 @@ export interface operations {
     delete_volume: {
         parameters: {
             query?: {
-                /** @description Keep the volume's data in the pool. */
+                /** @description Keep the volume's data in the pool for good, outside the trash. */
                 keep_data?: boolean;
+                /** @description Skip the trash, and also delete the volume's data that restores have replaced. */
+                purge?: boolean;
             };
             header?: {
                 /** @description Client-chosen ID of this change, at most 120 characters. A retry with the same ID changes nothing and returns the first answer. */
@@ -13377,6 +13869,39 @@ export interface operations {
             cookie?: never;
         };
         requestBody?: never;
+        responses: {
+            /** @description Success */
+            200: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": components["schemas"]["VolumeView"];
+                };
+            };
+            default: components["responses"]["Refusal"];
+        };
+    };
+    set_volume_protection: {
+        parameters: {
+            query?: never;
+            header?: {
+                /** @description Client-chosen ID of this change, at most 120 characters. A retry with the same ID changes nothing and returns the first answer. */
+                "Idempotency-Key"?: components["parameters"]["IdempotencyKey"];
+                /** @description ETag from an earlier answer, or a list of them. The change is refused with status 412 if the object's configuration has changed since. */
+                "If-Match"?: components["parameters"]["IfMatch"];
+            };
+            path: {
+                /** @description Name of the volume */
+                volume: string;
+            };
+            cookie?: never;
+        };
+        requestBody: {
+            content: {
+                "application/json": components["schemas"]["VolumeProtection"];
+            };
+        };
         responses: {
             /** @description Success */
             200: {

@@ -6,6 +6,7 @@ use drover_views::OperationView;
 
 use super::work::{self, BackupName, Work, WorkArgs, parse_backup_name};
 use crate::client::RetryPolicy;
+use crate::commands::deletion;
 use crate::commands::vm::copy_options::CopyArgs;
 use crate::commands::{Session, parse_name};
 use crate::confirm::confirm;
@@ -188,7 +189,7 @@ async fn fate_of_later_changes(session: &Session, vm: &str) -> Result<String> {
     away.retain(|volume| !volume.unavailable_reason.is_empty() && volume.vms.iter().any(|user| user == vm));
     let level = session.client.feature_level().await?;
     if away.is_empty() {
-        let has_trash = level >= drover_proto::trash::FEATURE_LEVEL;
+        let has_trash = deletion::keeps_replaced_disks(session, vm).await?;
         let undo = has_trash.then_some(", unless you restore the replaced disks from the trash in time");
         return Ok(format!("All later changes are lost{}", undo.unwrap_or_default()));
     }

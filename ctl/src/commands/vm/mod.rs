@@ -106,7 +106,7 @@ pub enum VmCommand {
     },
     /// Migrate a running VM to another host (same as `ctl migrate`)
     Migrate(migrate::MigrateArgs),
-    /// Attach a volume as a disk, or withdraw its pending detach, and wait until the VM has it
+    /// Attach a volume as a disk, or withdraw its detach, and wait until the VM has it
     AttachDisk {
         /// Name of the VM
         vm: String,
@@ -127,7 +127,7 @@ pub enum VmCommand {
         #[command(flatten)]
         wait: WaitArgs,
     },
-    /// Change size, boot options, cloud-init, restart policy, placement, labels or protection of a VM
+    /// Change size, boot, cloud-init, restart policy, placement, labels or protection
     Set(spec::SetArgs),
     /// Attach a NIC and wait until the VM has it
     AttachNic {

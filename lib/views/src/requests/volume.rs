@@ -50,6 +50,7 @@ impl From<NewVolume> for v1::CreateVolumeRequest {
             backup_excluded: false,
             // Set by the cluster.
             created_ms: 0,
+            former_nics: Vec::new(),
             initialized: false,
             vms: Vec::new(),
             initial_bytes: 0,

@@ -222,6 +222,7 @@ impl CephPool {
                     .identity(image)?
                     .as_deref()
                     .and_then(VolumeIdentity::from_text),
+                writer_generation,
             }],
             writer_generation,
         }))

@@ -1,7 +1,8 @@
 //! Adopts existing volume files, and manages `data-<content>.identity`, which records the volume that a data file belongs to.
+//! `data-<content>.writer` records the generation of its last writer, which tells a volume's data from that in the trash.
 //!
-//! The file is only a hint for the time after the cluster has lost its record. It is not synced: an incomplete one counts as
-//! absent, and is written again when the volume is next used. Older agents ignore it.
+//! The files are only hints for the time after the cluster has lost its record. They are not synced: an incomplete one counts as
+//! absent, and is written again when the volume is next used. Older agents ignore them.
 
 use std::fs::{self, File};
 use std::io::{self, Write};
@@ -32,11 +33,31 @@ pub fn write(pool: &Path, volume: &Volume, identity: &VolumeIdentity) -> io::Res
     if !is_name(&volume.name) || read(&folder, volume.content_id).as_ref() == Some(identity) {
         return Ok(());
     }
+    store(&file(&folder, volume.content_id), identity.to_text().as_bytes())
+}
+
+fn store(path: &Path, bytes: &[u8]) -> io::Result<()> {
     private_options()
         .truncate(true)
         .custom_flags(libc::O_NOFOLLOW | libc::O_NONBLOCK)
-        .open(file(&folder, volume.content_id))?
-        .write_all(identity.to_text().as_bytes())
+        .open(path)?
+        .write_all(bytes)
+}
+
+pub(super) fn writer_file(folder: &Path, content: u64) -> PathBuf {
+    folder.join(data_file(content)).with_extension("writer")
+}
+
+/// The generation of the last writer that was given this content; 0 if it is unknown.
+pub(super) fn read_writer(folder: &Path, content: u64) -> u64 {
+    let bytes = tracking::read(&writer_file(folder, content), size_of::<u64>()).unwrap_or_default();
+    bytes.try_into().map_or(0, u64::from_le_bytes)
+}
+
+/// Records that the volume's next writer gets its current content. The volume's folder must exist.
+pub fn note_writer(pool: &Path, volume: &Volume) -> io::Result<()> {
+    let path = writer_file(&pool.join(&volume.name), volume.content_id);
+    store(&path, &volume.writer_generation.to_le_bytes())
 }
 
 /// See `Agent.PrepareAdoption`.
@@ -110,6 +131,7 @@ fn rename(pool: &Path, from: &DataName, to: &DataName) -> io::Result<()> {
         )));
     }
     remove_if_present(&tracking::file(&old, from.content_id))?;
+    remove_if_present(&writer_file(&old, from.content_id))?;
     fs::rename(old.join(data_file(from.content_id)), target)?;
     unless_missing(fs::rename(file(&old, from.content_id), file(&new, to.content_id)))?;
     File::open(new)?.sync_all()?;
@@ -147,6 +169,23 @@ mod tests {
             data: DataName::parse(data),
             rename_to: DataName::parse(rename_to),
         }
+    }
+
+    #[test]
+    fn last_writer_is_listed_and_removed_with_the_volume_file() {
+        let pool = pool();
+        let listed = || list(pool.path(), "default").unwrap()[0].files[0].writer_generation;
+        assert_eq!(listed(), 0);
+        let volume = Volume {
+            name: "db".into(),
+            content_id: 7,
+            writer_generation: 3,
+            ..Volume::default()
+        };
+        note_writer(pool.path(), &volume).unwrap();
+        assert_eq!(listed(), 3);
+        remove_content(pool.path(), "db", 7).unwrap();
+        assert_eq!(fs::read_dir(pool.path().join("db")).unwrap().count(), 0);
     }
 
     #[test]

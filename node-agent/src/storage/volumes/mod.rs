@@ -320,6 +320,7 @@ fn contents(folder: &Path) -> io::Result<Vec<PoolFile>> {
                 content_id,
                 size_bytes,
                 identity: identity::read(folder, content_id),
+                writer_generation: identity::read_writer(folder, content_id),
             });
         }
     }
@@ -370,6 +371,7 @@ pub fn remove_content(pool: &Path, volume: &str, content: u64) -> io::Result<()>
     }
     remove_if_present(&folder.join(data_file(content)))?;
     remove_if_present(&identity::file(&folder, content))?;
+    remove_if_present(&identity::writer_file(&folder, content))?;
     remove_if_present(&tracking::file(&folder, content))?;
     File::open(&folder)?.sync_all()
 }

@@ -27,6 +27,7 @@ use crate::backups::health::is_lost;
 use crate::backups::pools::choose_pools;
 use crate::backups::saved::Saved;
 use crate::backups::tasks::image_hosts;
+use crate::backups::tasks::is_private_copy;
 use crate::fields::{self, invalid, listed, quoted};
 use crate::levels::{BACKUP_HEALTH, COPY_RULES, VOLUME_ORIGINS};
 use crate::limits::DISKS_MAX;
@@ -36,7 +37,6 @@ use crate::operations::conflicts::{Intent, check_free, check_name_not_restored};
 use crate::scheduling::affinity::Rules;
 use crate::scheduling::placement::{Purpose, check_feasible_on};
 use crate::state::backups::staged;
-use crate::state::dependents::snapshot_reads;
 use crate::state::{State, spec_of};
 use crate::storage::clone_names::volume_of_clone;
 use crate::storage::images::{check_images_exist, is_download};
@@ -82,15 +82,6 @@ fn counterpart<'a>(state: &'a State, vm: &Vm, saved: &VmDisk, then: &Volume) -> 
 /// The UUID that a volume shares with the copies that restores have created in its place.
 fn origin_of(volume: &Volume) -> &str {
     fields::non_empty_or(&volume.origin_uuid, &volume.uuid)
-}
-
-/// Whether a restore may replace the content of a read-only disk: an earlier restore has created it for this VM alone.
-fn is_private_copy(state: &State, volume: &Volume) -> bool {
-    !volume.origin_uuid.is_empty()
-        && state.vms_with_volume(&volume.name).nth(1).is_none()
-        && !state
-            .snapshots()
-            .any(|snapshot| snapshot_reads(state, snapshot, &volume.name))
 }
 
 /// The VM's current read-only volume, if it is unchanged and reachable and therefore need not be restored.
@@ -428,8 +419,9 @@ impl Tx<'_> {
     fn install_vm(&mut self, asked: &RestoreVmBackupRequest, saved: &Saved, task: &BackupTask) -> Applied {
         let name = task.restored_vm.as_str();
         let now = self.state.vm_with_uuid(&task.target).cloned();
-        // The policies of a cluster that knows the VM are newer than the backup's rules.
-        let is_foreign = self.state.backup_owner(&task.uuid).is_none();
+        // The policies of the cluster that took the backup are newer than its rules, as long as that cluster knows the VM.
+        let is_foreign =
+            self.state.backup_owner(&task.uuid).is_none() || saved.vm.cluster_id != self.state.cluster_id;
         let mut spec = match &now {
             Some(vm) => self.spec_in_place(vm, saved)?,
             None => self.spec_of_new_vm(asked, saved, name)?,

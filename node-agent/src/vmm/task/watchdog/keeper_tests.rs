@@ -8,7 +8,7 @@ use drover_pki::Link;
 use drover_proto::ApiError;
 use drover_proto::dedicated_connection::DedicatedConnection;
 use drover_proto::nbd::Export;
-use drover_proto::v1::{HostSpec, LookAtExportResponse, Migration, VmSpec};
+use drover_proto::v1::{HostSpec, LookAtExportResponse, Migration, RestartPolicy, VmSpec, VmmInfo};
 use drover_vmm_config::Config as VmmConfig;
 use tokio::time::{Instant, timeout};
 
@@ -100,6 +100,19 @@ async fn is_killed(extended_after_s: u32) -> bool {
 #[tokio::test]
 async fn silent_vmm_is_not_killed_while_its_lease_may_be_extended() {
     assert!(!is_killed(REPORT_S / 2).await);
+}
+
+#[tokio::test]
+async fn silent_vmm_without_a_lease_is_reported_but_not_killed() {
+    let (mut context, _files) = idle_agent().await;
+    let (vmm, watchdog) = (silent_vmm(&mut context), Watchdog::default());
+    vmm.info.send_replace(Some(VmmInfo {
+        without_lease: true,
+        ..VmmInfo::default()
+    }));
+    let _ = timeout(LONG, watchdog.run(&context, &vmm)).await;
+    assert_eq!(*watchdog.hangs.borrow(), Some(true));
+    assert!(!watchdog.has_killed.load(Ordering::SeqCst));
 }
 
 #[tokio::test]
