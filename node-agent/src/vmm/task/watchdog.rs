@@ -1,4 +1,4 @@
-//! Finds a hung VMM, reports it, and kills it if its VM is restarted after a failure.
+//! Finds a hung VMM, reports it, and kills it if its VM is highly available.
 //!
 //! A VMM counts as hung if it does not answer a grant. Each heartbeat causes a grant, which needs the VMM's main lock.
 //! Unanswered time is counted in one-second steps, so that time in which the agent is stalled does not count.
@@ -125,7 +125,10 @@ impl Watchdog {
                 lease_end_ns = lease_end_ns.max(context.keeper.known.borrow().deadline_ns);
             }
             let restarts = |vm: &VmDesired| vm.spec.as_ref().is_some_and(|spec| spec.restart().restarts());
-            if !silence.is_fatal() || boottime_ns() < lease_end_ns || !is_desired(context, vmm, restarts) {
+            // Only a lease stops the vCPUs of a VMM that does not answer.
+            let has_no_lease = vmm.info.borrow().as_ref().is_some_and(|info| info.without_lease);
+            let may_run = has_no_lease || boottime_ns() < lease_end_ns;
+            if !silence.is_fatal() || may_run || !is_desired(context, vmm, restarts) {
                 continue;
             }
             match context.processes.kill(vmm).await {
