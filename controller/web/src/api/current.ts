@@ -2,13 +2,20 @@
 
 import { type Answer, read } from "./client";
 import { ApiError } from "./errors";
-import type { Cluster, Host, Network, Vm } from "./types";
+import type { Cluster, Host, Network, Vm, Volume } from "./types";
 
 /** Fails if another VM has taken the name. The ETag covers the UUID, so a change with it reaches only this VM. */
 export async function currentVm({ name, uuid }: Vm, signal: AbortSignal): Promise<Answer<Vm>> {
   const current = await read("/vms/{vm}", { path: { vm: name }, signal });
   if (current.value.uuid === uuid) return current;
   throw new ApiError(`${name} is now another VM; check it, and try again`, "changed", 412);
+}
+
+/** Fails if another volume has taken the name. */
+export async function currentVolume({ name, uuid }: Volume, signal: AbortSignal): Promise<Answer<Volume>> {
+  const current = await read("/volumes/{volume}", { path: { volume: name }, signal });
+  if (current.value.uuid === uuid) return current;
+  throw new ApiError(`${name} is now another volume; check it, and try again`, "changed", 412);
 }
 
 export function currentHost({ name }: Host, signal: AbortSignal): Promise<Answer<Host>> {

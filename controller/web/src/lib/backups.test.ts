@@ -10,7 +10,14 @@ import {
 } from "./backups";
 
 test("a failure is shown even if an older backup is good", () => {
-  const good = { last_good: {}, failure: null, maintenance_failure: null, overdue: false, problems: [], policies: ["nightly"] };
+  const good = {
+    last_good: {},
+    failure: null,
+    maintenance_failure: null,
+    overdue: false,
+    problems: [],
+    policies: ["nightly"],
+  };
   const reason = { code: "store_full", message: "no room" };
   expect(backupState(good).word).toBe("ok");
   expect(backupState({ ...good, policies: [] }).word).toBe("manual");

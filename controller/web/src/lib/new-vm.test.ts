@@ -27,8 +27,8 @@ test("booting a kernel or an existing volume creates no volume", () => {
   expect(volumeOf(byKernel, null)).toBeNull();
   expect(vmOf(byKernel)).toMatchObject({ kernel: "probe", cmdline: "own=4M", disks: [] });
   const byVolume = { ...EMPTY_VM, boot: "volume", volume: "data" } as const;
-  expect(vmOf(byVolume)).not.toHaveProperty("no_cloud_init");
-  expect(vmOf({ ...byVolume, isConfigured: true })).toMatchObject({
+  expect(vmOf({ ...byVolume, isConfigured: false })).not.toHaveProperty("no_cloud_init");
+  expect(vmOf(byVolume)).toMatchObject({
     disks: [{ volume: "data" }],
     no_cloud_init: true,
   });

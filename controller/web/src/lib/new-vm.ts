@@ -22,7 +22,7 @@ export interface NewVmForm {
   sizeMib: string;
   pool: string;
   volume: string;
-  /** Whether the volume's system was configured elsewhere. The cluster knows the volumes that its VMs have used. */
+  /** Whether the volume's operating system is already configured, so that cloud-init must not treat it as new. */
   isConfigured: boolean;
   kernel: string;
   cmdline: string;
@@ -49,7 +49,7 @@ export const EMPTY_VM: NewVmForm = {
   sizeMib: "20480",
   pool: "",
   volume: "",
-  isConfigured: false,
+  isConfigured: true,
   kernel: "",
   cmdline: "",
   vcpus: "2",

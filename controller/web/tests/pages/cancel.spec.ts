@@ -26,7 +26,7 @@ async function failChanges(page: Page, fault: Fault): Promise<string[]> {
 /** Lets the time of all retries pass, and checks that no change is sent. */
 async function expectNoMore(page: Page, changes: readonly string[]): Promise<void> {
   // Requests are reported in their order, so this one follows all that were sent before.
-  const flush = () => page.evaluate(async () => void (await fetch("/api/v1/session")));
+  const flush = () => page.evaluate(async () => (await fetch("/api/v1/session")).status);
   await flush();
   const sent = [...changes];
   await page.clock.fastForward(30_000);

@@ -57,7 +57,7 @@ test("disks and NICs are attached to a running VM, and detached", async ({ page 
       trouble: null,
       limits: null,
       io_path: null,
-detaching: false,
+      detaching: false,
     });
     return web;
   });
@@ -70,7 +70,7 @@ detaching: false,
       seen: [],
       problem: null,
       unplugged: false,
-detaching: false,
+      detaching: false,
       link_down: false,
       addresses: [],
       macs: [],

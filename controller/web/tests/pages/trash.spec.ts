@@ -28,3 +28,15 @@ test("entries of the trash are restored under a new name, deleted and emptied", 
   await submit(page, "Empty the trash");
   await expect(page.getByText("The trash is empty.")).toBeVisible();
 });
+
+test("an entry that arrives after the question is not emptied with the others", async ({ page }) => {
+  const items = trashEntries.slice(0, 1);
+  await serve(page, undefined, { "/trash": { items, next_page: null } });
+  await onChange(page, "POST /empty-trash", () => ({ entries: items.splice(0), entry_count: 2, notes: [] }));
+  await page.goto("/storage/trash");
+  await click(page, "Empty the trash");
+  items.push(...trashEntries.slice(1, 2));
+  await page.getByRole("dialog").getByRole("button", { name: "Empty the trash" }).click();
+  await expect(page.getByText("db-root@8 has been added to the trash")).toBeVisible();
+  expect(items).toHaveLength(2);
+});

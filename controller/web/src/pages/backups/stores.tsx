@@ -134,7 +134,13 @@ function Line({ store }: { store: BackupStore }) {
         >
           Change
         </DialogButton>
-        <DialogButton little look="quiet" label={`Export the key of ${name}`} why={why} dialog={confirmExport}>
+        <DialogButton
+          little
+          look="quiet"
+          label={`Export the key of ${name}`}
+          why={why}
+          dialog={confirmExport}
+        >
           Key
         </DialogButton>
         <DialogButton little look="quiet" label={`Remove ${name}`} why={why} dialog={confirm}>

@@ -23,7 +23,7 @@ function certificateTone(untilS: number, nowMs: number): "good" | "warn" | "bad"
 async function exportAuthority(): Promise<void> {
   const { certificate, chain, key } = await change("POST", "/cluster/authority/export", {});
   for (const [name, pem] of Object.entries({ "ca.key": key, "ca.pem": certificate, "ca-chain.pem": chain })) {
-    if (pem !== null) download(name, new Blob([pem]));
+    if (pem) download(name, new Blob([pem]));
   }
 }
 
@@ -61,7 +61,11 @@ export function CertificatesPanel() {
   const known = all.flatMap(({ owner, untilS }) => (untilS ? [{ owner, untilS }] : []));
   const next = known.toSorted((one, other) => one.untilS - other.untilS).slice(0, ROWS_MAX);
   return (
-    <Panel title="Certificates that expire next" flush actions={<ExportButton hasKey={live.value?.renews_certificates ?? false} />}>
+    <Panel
+      title="Certificates that expire next"
+      flush
+      actions={<ExportButton hasKey={live.value?.renews_certificates ?? false} />}
+    >
       <Loaded live={live}>
         {({ renews_certificates }) => (
           <>

@@ -62,8 +62,7 @@ export function DiskPanel({ form, image, isScoped }: DiskPanelProps) {
           <>
             <VolumeField {...field("volume")} />
             <Check checked={isConfigured} onValue={field("isConfigured").onValue}>
-              Its system was set up outside this cluster: use cloud-init only if SSH keys or user data are
-              given
+              Its system is set up: use cloud-init only if SSH keys or user data are given
             </Check>
           </>
         )}

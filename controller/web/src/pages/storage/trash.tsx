@@ -2,7 +2,9 @@
 
 import { useState } from "preact/hooks";
 
-import { change } from "../../api/client";
+import { change, readAll, withRetries } from "../../api/client";
+import { consistently } from "../../api/current";
+import { ApiError } from "../../api/errors";
 import { touch, useLive } from "../../api/live";
 import { forbidden, forbiddenForAllVms } from "../../api/session";
 import { trash } from "../../api/sources";
@@ -39,18 +41,7 @@ export function TrashPanel() {
     <DialogButton
       little
       why={forbiddenForAllVms("operator") ?? (live.value?.length ? null : "The trash is empty")}
-      dialog={(onClose) => (
-        <Confirm
-          title="Empty the trash?"
-          submit="Empty the trash"
-          loses="All entries for which you are an operator are deleted with their data. This cannot be undone."
-          onSubmit={async () => {
-            await change("POST", "/empty-trash");
-            touch("trash/");
-          }}
-          onClose={onClose}
-        />
-      )}
+      dialog={(onClose) => <EmptyDialog entries={live.value ?? []} onClose={onClose} />}
     >
       Empty the trash
     </DialogButton>
@@ -112,6 +103,28 @@ function Line({ entry, ask }: { entry: TrashEntry; ask: (question: Question) => 
         </Button>
       </td>
     </tr>
+  );
+}
+
+function EmptyDialog({ entries, onClose }: { entries: TrashEntry[]; onClose: () => void }) {
+  const [seen] = useState(() => new Set(entries.map(({ id }) => id)));
+  const submit = async () => {
+    const current = await withRetries((signal) => readAll("/trash", consistently(signal)));
+    const added = current.find(({ id }) => !seen.has(id));
+    if (added) {
+      throw new ApiError(`${added.id} has been added to the trash; check it, and try again`, "changed", 412);
+    }
+    await change("POST", "/empty-trash");
+    touch("trash/");
+  };
+  return (
+    <Confirm
+      title="Empty the trash?"
+      submit="Empty the trash"
+      loses="All entries for which you are an operator are deleted with their data. This cannot be undone."
+      onSubmit={submit}
+      onClose={onClose}
+    />
   );
 }
 

@@ -1,6 +1,7 @@
 import { useState } from "preact/hooks";
 
-import { change } from "../../api/client";
+import { change, withRetries } from "../../api/client";
+import { currentVolume } from "../../api/current";
 import { touch, useLive } from "../../api/live";
 import { ownTeams, seesCluster } from "../../api/session";
 import { images, pools } from "../../api/sources";
@@ -141,12 +142,18 @@ export function RenameVolumeDialog({ volume, onClose }: Props) {
 
 export function DeleteDialog({ volume, onClose }: Props) {
   const { name } = volume;
+  const [seen] = useState(volume);
   const [purge, setPurge] = useState(false);
   const fate = purge
     ? "All data on the volume is deleted. This cannot be undone."
     : "The volume goes to the trash, unless that is turned off. Its data is deleted when it expires, or when its pool needs the space.";
   const submit = async () => {
-    await change("DELETE", "/volumes/{volume}", { path: { volume: name }, query: purge ? { purge } : {} });
+    const { etag } = await withRetries((signal) => currentVolume(seen, signal));
+    await change("DELETE", "/volumes/{volume}", {
+      path: { volume: name },
+      query: purge ? { purge } : {},
+      ifMatch: etag,
+    });
     touch(`volume/${name}`);
   };
   return (

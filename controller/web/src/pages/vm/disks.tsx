@@ -97,7 +97,14 @@ function KeepButton({ vm, disk, why }: { vm: Vm; disk: Disk; why: string | null 
     say(`${vm.name} keeps ${volume}`);
   };
   return (
-    <Button little look="quiet" why={why} label={`Keep ${volume}`} busy={keeping.busy} onClick={() => keeping.run(keep)}>
+    <Button
+      little
+      look="quiet"
+      why={why}
+      label={`Keep ${volume}`}
+      busy={keeping.busy}
+      onClick={() => keeping.run(keep)}
+    >
       Keep
     </Button>
   );

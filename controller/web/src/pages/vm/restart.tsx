@@ -1,6 +1,7 @@
 import { useState } from "preact/hooks";
 
-import { change } from "../../api/client";
+import { change, withRetries } from "../../api/client";
+import { currentVm } from "../../api/current";
 import { touch } from "../../api/live";
 import { forbidden } from "../../api/session";
 import type { Vm } from "../../api/types";
@@ -23,15 +24,19 @@ export function RestartButton({ vm }: { vm: Vm }) {
       <Button why={why} onClick={() => setOpen(true)}>
         Restart
       </Button>
-      {isOpen && <RestartDialog vm={vm.name} onClose={() => setOpen(false)} />}
+      {isOpen && <RestartDialog seen={vm} onClose={() => setOpen(false)} />}
     </>
   );
 }
 
-function RestartDialog({ vm, onClose }: { vm: string; onClose: () => void }) {
+function RestartDialog(props: { seen: Vm; onClose: () => void }) {
+  const { onClose } = props;
+  const [seen] = useState(props.seen);
+  const vm = seen.name;
   const [force, setForce] = useState(false);
   const submit = async () => {
-    await change("POST", "/vms/{vm}/restart", { path: { vm }, body: { force } });
+    const { etag } = await withRetries((signal) => currentVm(seen, signal));
+    await change("POST", "/vms/{vm}/restart", { path: { vm }, body: { force }, ifMatch: etag });
     touch(`vm/${vm}`);
     say(`${vm} is restarting`);
   };

@@ -61,7 +61,7 @@ export function Standing({ vm }: { vm: Vm }) {
         </Notice>
       )}
       {vm.no_failover &&
-        (vm.spec.restart === "auto" ? (
+        (vm.spec.restart === "auto" && vm.own_host_only ? (
           <Notice tone="info">The VM restarts only on its own host: {vm.no_failover.message}</Notice>
         ) : (
           <Notice tone="warn">No failover: {vm.no_failover.message}</Notice>
