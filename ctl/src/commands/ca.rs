@@ -188,6 +188,10 @@ fn check_free(folder: &Path, name: &str) -> Result<()> {
 
 /// A new key under an old certificate would cut every member off.
 fn check_vacant(dir: &Path) -> Result<()> {
+    if dir.is_file() {
+        let message = format!("{} is a file; name a folder for the CA", dir.display());
+        return Err(CliError::with_code(Exit::Usage, Code::InvalidArgument, message));
+    }
     if dir.join("ca.key").exists() {
         let message = format!(
             "{} already contains a ca.key; choose another folder",

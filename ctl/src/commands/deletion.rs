@@ -1,6 +1,8 @@
 //! The questions before VMs and volumes are deleted or overwritten. Nothing is asked if the cluster will refuse anyway.
 
-use drover_proto::{trash, v1};
+use std::time::{Duration, SystemTime};
+
+use drover_proto::{rpc, trash, v1};
 
 use super::Session;
 use crate::client::RetryPolicy;
@@ -86,4 +88,21 @@ pub async fn confirm_restore(session: &Session, consent: Consent, name: &str, sn
     consent.ask_final(&format!(
         "Replace the disks of {name} with those of snapshot {snapshot}"
     ))
+}
+
+/// Asks before a shorter retention time deletes entries of the trash at once.
+pub async fn confirm_retention(session: &Session, consent: Consent, retention: Duration) -> Result<()> {
+    if !consent.is_needed() || !has_undo(session, false).await? {
+        return Ok(());
+    }
+    let listed = session.client.ask::<rpc::ListTrash>(Default::default()).await?;
+    let expires = |entry: &&v1::TrashEntry| {
+        let deleted = SystemTime::UNIX_EPOCH + Duration::from_millis(entry.deleted_ms);
+        deleted.elapsed().unwrap_or_default() >= retention
+    };
+    match listed.entries.iter().filter(expires).collect::<Vec<_>>()[..] {
+        [] => Ok(()),
+        [entry] => consent.ask_final(&format!("Delete {} from the trash", entry.id)),
+        ref entries => consent.ask_final(&format!("Delete {} entries from the trash", entries.len())),
+    }
 }

@@ -25,6 +25,7 @@ fn an_exported_ca_issues_certificates_and_a_successor() {
     }
     assert_eq!(mode(&dir.path().join("pki/ca.key")), 0o600);
     assert!(dir.path().join("pki/ca-chain.pem").exists());
+    assert_eq!(run("ca export DIR/pki/ca.pem").code, Some(2));
     for folder in ["pki", "ada"] {
         let refused = run(&format!("ca export DIR/{folder}"));
         assert!(refused.stderr.contains("ca_exists"), "{refused:?}");

@@ -103,6 +103,19 @@ fn a_deletion_in_a_nearly_full_pool_gets_a_prompt_and_no_promise() {
 }
 
 #[test]
+fn a_retention_time_that_deletes_entries_gets_a_prompt() {
+    let fake = cluster();
+    fake.state().feature_level = drover_proto::trash::FEATURE_LEVEL;
+    fake.run("volume delete data");
+    let ended = on_terminal(fake.ctl("cluster set --trash-retention 0"), "n");
+    assert!(
+        ended.stderr.contains("Delete data@1 from the trash?"),
+        "{ended:?}"
+    );
+    assert_eq!(fake.calls("update_settings"), 0);
+}
+
+#[test]
 fn a_running_vm_is_deleted_after_an_answer_or_with_the_option() {
     for (line, answer, prompts) in [("vm delete db", "y", true), ("vm delete db --yes", "n", false)] {
         let fake = cluster();

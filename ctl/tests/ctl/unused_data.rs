@@ -76,3 +76,19 @@ fn keep_data_names_a_file_only_if_the_volume_has_one() {
         assert_eq!(ended.stdout.contains("data-7.raw"), initialized, "{ended:?}");
     }
 }
+
+#[test]
+fn a_drain_with_data_and_a_removal_name_the_trash_in_the_hosts_pools() {
+    for command in ["host drain host1 --with-data", "host remove host1"] {
+        let fake = cluster(&["local-host1", "nfs"]);
+        for (id, pool) in [("own@1", "local-host1"), ("shared@2", "nfs")] {
+            fake.state().trash.push(v1::TrashEntry {
+                id: id.into(),
+                pool: pool.into(),
+                ..Default::default()
+            });
+        }
+        let ended = fake.run(command);
+        assert!(ended.stderr.contains("entries of the trash: own@1;"), "{ended:?}");
+    }
+}

@@ -229,6 +229,7 @@ impl Tx<'_> {
         }
         self.rename_in_snapshots(&volume, new);
         set_name(&mut volume, new);
+        self.rename_replaced_data(&volume);
         self.state.volumes.remove(old);
         self.state.volumes.insert(new.to_owned(), volume.clone());
         for name in [old, new] {

@@ -134,7 +134,7 @@ impl Tx<'_> {
         check_runs_nowhere_else("name", vm)?;
         check_not_being_restored(self.state, "name", vm)?;
         check_no_cancelled_restore(self.state, vm)?;
-        check_no_lost_volumes(vm)?;
+        check_no_lost_volumes(self.state.feature_level, vm)?;
         let (state, is_desired) = (vm.state(), vm.desired_running);
         self.replace_lost_variables(name)?;
         if is_desired && state != VmState::Failed {

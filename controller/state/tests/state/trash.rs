@@ -19,7 +19,7 @@ use crate::common::*;
 use crate::conflict_samples::{cluster, message};
 use crate::operations::{by_ada, settle, with_team};
 use crate::quotas::{quota, used};
-use crate::volume_moves::removals;
+use crate::volume_moves::{move_to, removals};
 use crate::world::{BYTES, drain_with_data, remove_host1};
 
 const GIB: u64 = 1 << 30;
@@ -220,6 +220,37 @@ fn restore_of_a_backup_or_snapshot_can_be_undone_and_redone() {
         c.ok(undelete("data", ""));
         assert_eq!((data(&c).content_id, removals(&c)), (older, vec![]));
     }
+}
+
+#[test]
+fn replaced_disk_names_its_user_follows_a_rename_and_reports_its_pool() {
+    let (mut c, token) = with_team();
+    for kind in [take("vm1", "a"), stop("vm1")] {
+        c.ok(kind);
+        settle(&mut c);
+    }
+    by_ada(&mut c, &token, restore("vm1", "a", "")).unwrap();
+    settle(&mut c);
+    halt(&mut c, "vm1");
+    let pool = data(&c).pool;
+    c.ok(move_to("data", if pool == "fast" { "default" } else { "fast" }));
+    settle(&mut c);
+    c.ok(Kind::RenameVolume(
+        message!(RenameVolumeRequest, name: "data", new_name: "root"),
+    ));
+    let entry = c.state.list_trash(&Permissions::of_certificate()).remove(0);
+    assert_eq!(
+        (entry.id.as_str(), entry.deleted_by.as_str()),
+        ("root@1", "user/ada")
+    );
+    assert_eq!(c.refused(undelete("data", "")), Code::TrashEntryNotFound);
+    let notes = c.ok(undelete("root", "")).trash_change.unwrap().notes;
+    assert!(
+        notes[0]
+            .message
+            .starts_with(&format!("root is in pool {pool} again")),
+        "{notes:?}"
+    );
 }
 
 #[test]

@@ -10,7 +10,9 @@ use drover_views::requests::check_team_images_applied;
 
 use crate::client::RetryPolicy;
 use crate::commands::Session;
+use crate::commands::deletion;
 use crate::commands::migrate::policy::{POLICY_OPTIONS, PolicyChangeArgs};
+use crate::confirm::Consent;
 use crate::failure::{CliError, Exit, Result};
 use crate::units::{parse_duration, parse_up_to_days, to_ms};
 
@@ -70,6 +72,8 @@ pub struct SetArgs {
     feature_level: Option<LevelMode>,
     #[command(flatten)]
     migration: PolicyChangeArgs,
+    #[command(flatten)]
+    consent: Consent,
     #[command(subcommand)]
     policy: Option<PolicyCommand>,
 }
@@ -176,7 +180,12 @@ pub async fn run(session: &Session, args: &SetArgs) -> Result<()> {
             Err(CliError::with_code(Exit::Usage, Code::InvalidArgument, message))
         }
         (None, Some(mode), _) => set_level_mode(session, mode).await,
-        (None, None, _) => update_settings(session, request).await,
+        (None, None, _) => {
+            if let Some(retention) = args.trash_retention {
+                deletion::confirm_retention(session, args.consent, retention).await?;
+            }
+            update_settings(session, request).await
+        }
     }
 }
 

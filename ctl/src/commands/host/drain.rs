@@ -157,6 +157,9 @@ async fn report_empty(session: &Session, name: &str, host: v1::Host, with_data: 
         "" if moves_data(&host) && host.ceph.is_some_and(|ceph| ceph.osds > 0) => format!(
             "{name} is empty{reboot}, but it still has Ceph disks, which `ctl ceph status` lists; remove them before the host; {restore}"
         ),
+        "" if moves_data(&host) && !unused.trashed.is_empty() => {
+            format!("{name} is empty and has data only in the trash{remove}; {restore}")
+        }
         "" if moves_data(&host) => format!("{name} is empty and has no data{remove}; {restore}"),
         "" => format!("{name} is empty{reboot}; {restore}"),
         _ if with_data => {

@@ -1,6 +1,7 @@
 //! Data in a host's own pools that belongs to no volume, such as after `ctl volume delete --keep-data`. The cluster has no
 //! record of it, so only a scan finds it, and no drain moves it.
 
+use drover_proto::rpc;
 use drover_proto::v1::PoolEntryKind;
 use drover_views::ClusterPoolView;
 use futures_util::future::join_all;
@@ -20,6 +21,8 @@ pub struct UnusedData {
     pub found: Vec<String>,
     /// One for each scan that has failed.
     pub unknown: Vec<String>,
+    /// The IDs of the trash's entries in the pools.
+    pub trashed: Vec<String>,
 }
 
 impl UnusedData {
@@ -32,6 +35,13 @@ impl UnusedData {
                 .push(format!("cannot list the pools of {host}: {why}"));
             Vec::new()
         });
+        // A cluster without a trash refuses the request.
+        let trash = session.client.ask::<rpc::ListTrash>(Default::default()).await;
+        let entries = trash.into_iter().flat_map(|listed| listed.entries);
+        data.trashed = (entries
+            .filter(|entry| pools.contains(&entry.pool))
+            .map(|entry| entry.id))
+        .collect();
         let scans = join_all(pools.iter().map(|pool| pool_scan::ask(session, pool))).await;
         for (pool, scan) in pools.iter().zip(scans) {
             let entries = match scan {
@@ -47,22 +57,18 @@ impl UnusedData {
             let unused = entries
                 .into_iter()
                 .filter(|entry| entry.kind() == PoolEntryKind::Unused);
-            let mut names: Vec<String> = unused.map(|entry| entry.data).collect();
-            if names.len() > NAMED_MAX {
-                let more = names.split_off(NAMED_MAX).len();
-                names.push(format!("and {more} more"));
-            }
+            let names: Vec<String> = unused.map(|entry| entry.data).collect();
             if !names.is_empty() {
                 data.found.push(format!(
                     "pool {pool} has data without a volume ({}), which no drain moves; `ctl pool scan {pool}` lists it, and `ctl volume adopt {pool} DATA` makes it a volume",
-                    names.join(", ")
+                    listed(&names)
                 ));
             }
         }
         data
     }
 
-    /// Prints what was found. Failed scans matter only if the host `is_leaving` the cluster.
+    /// Prints what was found. Failed scans and the trash matter only if the host `is_leaving` the cluster.
     pub fn warn(&self, is_leaving: bool) {
         for warning in self
             .found
@@ -71,6 +77,19 @@ impl UnusedData {
         {
             Output::warn(warning);
         }
+        if is_leaving && !self.trashed.is_empty() {
+            Output::warn(&format!(
+                "removing the host gives up these entries of the trash: {}; `ctl trash restore ID` brings one back",
+                listed(&self.trashed)
+            ));
+        }
+    }
+}
+
+fn listed(names: &[String]) -> String {
+    match names.split_at_checked(NAMED_MAX) {
+        Some((first, more)) if !more.is_empty() => format!("{}, and {} more", first.join(", "), more.len()),
+        _ => names.join(", "),
     }
 }
 

@@ -119,9 +119,36 @@ impl Tx<'_> {
     pub(super) fn trash_replaced_content(&mut self, old: &Volume) {
         let writer = self.state.find_user(&old.name, "", |writes| writes);
         let labels = writer.map_or(&old.kept_for, |vm| &spec_of(vm).labels).clone();
+        // A host's report commits the restore that a user has requested.
+        let restore = writer.and_then(|vm| self.state.stored_operation(&self.state.operation_of_vm(vm)));
+        let user = restore.map(|restore| restore.requested_by.clone());
         if let Some(id) = self.trash_content(TrashKind::ReplacedDisk, old, &labels) {
+            let entry = entry_number(&id).and_then(|number| self.state.trash.get_mut(&number));
+            if let Some((entry, user)) = entry.zip(user) {
+                entry.deleted_by = user;
+            }
             let message = format!("the previous data of {} is in the trash as {id}", old.name);
             self.event("volume.data_trashed", format!("volume/{}", old.name), message);
+        }
+    }
+
+    /// The numbers of the entries with earlier data of the volume.
+    fn replaced_data_of(&self, volume: &Volume) -> Vec<u64> {
+        let identity = Volume {
+            uuid: uuid::of_volume(self.state, volume),
+            ..volume.clone()
+        };
+        numbers(self.state.trash_of_volume(&identity))
+    }
+
+    /// Gives the replaced data of a renamed volume its new name, so that the old name cannot select it.
+    pub(super) fn rename_replaced_data(&mut self, renamed: &Volume) {
+        for number in self.replaced_data_of(renamed) {
+            if let Some(mut entry) = self.state.trash.get(&number).cloned() {
+                let volume = entry.volume.get_or_insert_default();
+                volume.set_names(&renamed.name, renamed.stored_as());
+                self.state.trash.insert(number, entry);
+            }
         }
     }
 
@@ -142,11 +169,7 @@ impl Tx<'_> {
 
     /// Deletes the replaced data of a volume that is being purged. Otherwise that data gets the volume's last owners.
     pub(super) fn settle_replaced_data(&mut self, deleted: &Volume, purges: bool) {
-        let identity = Volume {
-            uuid: uuid::of_volume(self.state, deleted),
-            ..deleted.clone()
-        };
-        let earlier = numbers(self.state.trash_of_volume(&identity));
+        let earlier = self.replaced_data_of(deleted);
         if purges {
             return self.give_up_entries(&earlier, "its volume was purged");
         }

@@ -158,6 +158,15 @@ impl Tx<'_> {
             return Err(invalid("new_name", message));
         }
         self.check_content_replaceable(&now)?;
+        if then.pool != now.pool {
+            let message = format!(
+                "{name} is in pool {} again, which has this data; `ctl volume move {name} --pool {}` moves it back",
+                then.pool, now.pool
+            );
+            restored
+                .notes
+                .push(ApiError::new(Code::SettingChanged, message).to_reason());
+        }
         let volume = Volume {
             pool: then.pool,
             size_bytes: then.size_bytes,
