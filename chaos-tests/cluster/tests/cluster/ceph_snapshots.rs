@@ -171,6 +171,7 @@ fn a_snapshot_is_restored_cloned_exported_and_removed() {
         stop(&cluster);
         client.restore_vm(VM, "first", "").unwrap();
         await_continued(&cluster, VM);
+        client.empty_trash().unwrap();
         assert_ne!(image_of(&ceph, "data"), image);
     }
     assert_exports(&cluster, "data --snapshot vm1/first", "then.raw");

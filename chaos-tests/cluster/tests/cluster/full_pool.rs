@@ -151,3 +151,49 @@ fn a_full_pool_is_reported_and_its_guest_goes_on_with_a_whole_journal_when_there
     assert_eq!(cluster.await_runs_exactly_once(VM), run);
     assert_sound_at_the_end(&cluster, &mut console);
 }
+
+#[test]
+fn the_trash_gives_its_space_to_a_guest_and_says_so() {
+    if !require(&[Capability::Kvm, Capability::Namespaces]) {
+        return;
+    }
+    unshare(CloneFlags::CLONE_NEWNS).expect("a mount namespace");
+    output(Command::new("mount").args(["--make-rprivate", "/"]));
+    let Some(mut cluster) = cluster() else { return };
+    let pool = SmallPool::mount(&mut cluster);
+    pool.make_space();
+    let ctl = |line: &str| output(cluster.ctl().args(line.split(' ')));
+    ctl(&format!("volume create old --size 16M --pool {POOL}"));
+    ctl("vm create first --image probe --memory 64MiB --cmdline own=4M --disk old --start --wait");
+    ctl("vm delete first");
+    // The volume leaves the pool just above the trash's margin, which is less than the journal needs.
+    let mut files = fs::read_dir(pool.0.join("old")).expect("its folder").flatten();
+    let data = files.find(|file| file.path().extension().is_some_and(|end| end == "raw"));
+    fs::write(data.expect("its file").path(), vec![1; 3_400 << 10]).expect("it fits");
+    ctl("volume delete old");
+    let before = cluster.client.last_event().expect("there are events");
+    assert_eq!(ctl("trash list -q"), "first@1\nold@2\n");
+
+    ctl(&format!("volume create data --size 16M --pool {POOL}"));
+    let spec = VmSpec {
+        disks: with_volume(VM, "data").disks,
+        ..probe_spec(VM, "", 64, 1, PATIENT_JOURNAL)
+    };
+    cluster.client.create_vm(&spec, true).expect("the VM is created");
+    cluster.client.await_running(VM);
+    let mut console = Console::new(VM);
+    await_some("the journal to be written over twice", || {
+        let now = acknowledged(&cluster, &mut console, 1);
+        (now > 2 * BLOCKS_MAX)
+            .then_some(())
+            .ok_or_else(|| now.to_string())
+    });
+    let events = cluster.client.events_after(before).expect("events are listed");
+    let mut given_up = events.iter().filter(|event| event.kind == "trash.given_up");
+    assert!(
+        given_up.any(|event| event.message.contains("old@2")),
+        "{events:?}"
+    );
+    assert_eq!(ctl("trash list -q"), "first@1\n");
+    assert_sound_at_the_end(&cluster, &mut console);
+}

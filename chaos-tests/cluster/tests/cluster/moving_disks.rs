@@ -82,10 +82,12 @@ fn await_one_file(cluster: &Cluster) -> (String, PathBuf) {
     await_some("the other files to be removed", || {
         let pools = (0..HOSTS).map(local_pool).chain(["default".to_owned()]);
         let folders = pools.flat_map(|pool| fs::read_dir(folder(cluster, &pool).join("data")));
-        let files = folders
-            .flatten()
-            .flatten()
-            .filter(|entry| entry.file_name() != "writer" && entry.path() != file.with_extension("identity"));
+        let files = folders.flatten().flatten().filter(|entry| {
+            entry.file_name() != "writer"
+                && !["identity", "writer"]
+                    .map(|end| file.with_extension(end))
+                    .contains(&entry.path())
+        });
         match files.map(|entry| entry.path()).collect::<Vec<_>>() {
             found if found == [file.clone()] => Ok(()),
             found => Err(format!("{found:?}")),

@@ -339,6 +339,7 @@ impl StorageCluster {
             .flat_map(|file| {
                 [
                     file.with_extension("identity"),
+                    file.with_extension("writer"),
                     file.with_extension("tracking"),
                     file,
                 ]

@@ -88,8 +88,12 @@ fn await_only_in(cluster: &Cluster, pool: &str) {
     await_some("the other files to be removed", || {
         let folders = POOLS.map(|pool| fs::read_dir(folder(cluster, pool).join("data")));
         let files = folders.into_iter().flatten().flatten().flatten();
-        let files = files
-            .filter(|entry| entry.file_name() != "writer" && entry.path() != file.with_extension("identity"));
+        let files = files.filter(|entry| {
+            entry.file_name() != "writer"
+                && !["identity", "writer"]
+                    .map(|end| file.with_extension(end))
+                    .contains(&entry.path())
+        });
         match files.map(|entry| entry.path()).collect::<Vec<_>>() {
             found if found == [file.clone()] => Ok(()),
             found => Err(format!("{found:?}")),

@@ -53,7 +53,7 @@ impl Temporaries {
         self.objects.insert((object, name));
     }
 
-    /// Forgets the objects that are used. They may stay, also after that use has ended.
+    /// Forgets the objects that are used or protected. They may stay, also after that use has ended.
     pub fn follow(&mut self, state: &State) {
         self.follow_snapshots(state);
         self.forget_deleted(state);
@@ -77,7 +77,13 @@ impl Temporaries {
                 Object::Image => has_lost_host,
                 Object::Vm => false,
             };
-            !is_used
+            let is_protected = match object {
+                Object::Volume => state.volume(name).is_some_and(|volume| volume.protected),
+                _ => false,
+            };
+            // A protected VM stays, and with it its volume and its network.
+            let has_protected_vm = state.vm(name).is_some_and(|vm| spec_of(vm).protected);
+            !is_used && !is_protected && !has_protected_vm
         });
     }
 

@@ -77,7 +77,7 @@ fn unused_files(state: &State) -> BTreeSet<ContentFile> {
     files.retain(|(pool, stored, file)| {
         let volume = state.stored_volume(stored).filter(|volume| volume.pool == *pool);
         volume.is_none_or(|volume| {
-            let own = ["raw", "identity"].map(|end| format!("data-{}.{end}", volume.content_id));
+            let own = ["raw", "identity", "writer"].map(|end| format!("data-{}.{end}", volume.content_id));
             !own.contains(file)
         })
     });

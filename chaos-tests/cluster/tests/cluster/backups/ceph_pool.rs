@@ -63,6 +63,7 @@ fn a_vm_on_ceph_is_backed_up_incrementally_and_restored() {
 
     cluster.stop(VM);
     cluster.run(&format!("backup restore {VM}@{} --yes", stopped.id));
+    cluster.run("trash empty");
     assert_eq!(cluster.volume(ROOT).pool, POOL);
     assert!(
         exported(&cluster, &ceph) == content,

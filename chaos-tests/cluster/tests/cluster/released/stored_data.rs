@@ -277,8 +277,16 @@ impl Stored {
         let mut found = Vec::new();
         for file in files {
             let words = file.trim_end_matches(".json").replace('-', " ");
-            let now =
+            let mut now: Value =
                 serde_json::from_str(&await_some(&words, || self.ctl(&words))).expect("ctl prints JSON");
+            if words == "publication list" {
+                // The upgrade has published the kernel of the team's VM.
+                let added = now.as_array_mut().expect("a list").remove(0);
+                assert!(
+                    added["name"] == "probe" && added["teams"][0] == "team=web",
+                    "{added}"
+                );
+            }
             let live = LIVE_KEYS.iter().find(|(command, _)| *command == words);
             let released = read_json(&self.expected.join(file));
             found.extend(differences(
