@@ -1,6 +1,6 @@
 // Ties the requests of a dialog to the dialog, so that closing it cancels them.
 
-import { useEffect, useRef } from "preact/hooks";
+import { useRef } from "preact/hooks";
 
 import { ApiError } from "../api/errors";
 import { Submission } from "../api/submission";
@@ -20,18 +20,6 @@ export interface Submitter {
 /** `verb` is the text of the button that starts the work. */
 export function useSubmission(verb: string, onClose: () => void): Submitter {
   const running = useRef<Submission | null>(null);
-  const run: Submitter["run"] = async (work) => {
-    const submission = new Submission();
-    running.current = submission;
-    try {
-      await submission.run(() => work(submission.signal));
-    } catch (error) {
-      if (!(submission.hasSent && error instanceof ApiError && error.code === "unreachable")) throw error;
-      throw new ApiError(`${error.message}. ${MAY_HAVE_HAPPENED}`, error.code);
-    } finally {
-      running.current = null;
-    }
-  };
   const cancel = () => running.current?.cancel();
   const close = () => {
     const message = `“${verb}” was cancelled`;
@@ -40,11 +28,20 @@ export function useSubmission(verb: string, onClose: () => void): Submitter {
     cancel();
     onClose();
   };
-  // The browser's Back button leaves a dialog too.
-  useEffect(() => {
-    const leave = () => running.current && close();
-    window.addEventListener("popstate", leave);
-    return () => window.removeEventListener("popstate", leave);
-  });
+  const run: Submitter["run"] = async (work) => {
+    const submission = new Submission();
+    running.current = submission;
+    // The browser's Back button leaves a dialog too. The router may remove the dialog before this listener runs.
+    window.addEventListener("popstate", close);
+    try {
+      await submission.run(() => work(submission.signal));
+    } catch (error) {
+      if (!(submission.hasSent && error instanceof ApiError && error.code === "unreachable")) throw error;
+      throw new ApiError(`${error.message}. ${MAY_HAVE_HAPPENED}`, error.code);
+    } finally {
+      window.removeEventListener("popstate", close);
+      running.current = null;
+    }
+  };
   return { run, cancel, close };
 }

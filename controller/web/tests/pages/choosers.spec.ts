@@ -93,7 +93,11 @@ test("a backup policy needs a day and something to keep", async ({ page }) => {
   await expectUsable(page);
   await submit(page, "Save");
   expect(bodies).toEqual([
-    expect.objectContaining({ labels: [], days: ["sat", "sun"], keep: { weekly: 4 } }),
+    expect.objectContaining({
+      labels: [],
+      days: ["sat", "sun"],
+      keep: { last: 0, hourly: 0, daily: 0, weekly: 4, monthly: 0, yearly: 0 },
+    }),
   ]);
 });
 

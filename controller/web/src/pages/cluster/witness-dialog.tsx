@@ -1,10 +1,9 @@
 import { change, read } from "../../api/client";
 import { touch } from "../../api/live";
 import type { WitnessChoice } from "../../api/types";
-import { edited } from "../../lib/edit";
 import { words } from "../../lib/labels";
 import { FormDialog } from "../../parts/dialog";
-import { useEdit } from "../../parts/edit";
+import { byField, useEdit } from "../../parts/edit";
 import { Choice, TextField } from "../../parts/field";
 
 const MODES = [
@@ -27,22 +26,25 @@ function valuesOf({ mode, hosts }: WitnessChoice) {
   return { mode: mode === "inherited" ? "hosts" : mode, names: hosts.join(", ") } as const;
 }
 
+function bodyOf({ mode, names }: ReturnType<typeof valuesOf>) {
+  return { witnesses: { mode, hosts: mode === "named" ? words(names) : [] } };
+}
+
 export function WitnessDialog({ choice, onClose }: { choice: WitnessChoice; onClose: () => void }) {
-  const { values, field, save } = useEdit(choice, {
+  const { values, field, changes, save } = useEdit(choice, {
     reread: async (opened, signal) => {
       const { availability } = (await read("/cluster", { signal })).value;
       return { value: availability?.witness_choice ?? opened, etag: null };
     },
     valuesOf,
-    // The form shows an inherited choice as "hosts", and saving it makes that a choice.
-    changeOf: (_, { mode, names }, opened) => {
-      const witnesses = { mode, hosts: mode === "named" ? words(names) : [] };
-      return Object.keys(edited(opened, witnesses)).length > 0 ? { witnesses } : {};
-    },
+    changeOf: byField(bodyOf),
   });
   const { mode } = values;
   const submit = async () => {
-    await save((body) => change("PATCH", "/cluster/settings", { body }));
+    const send = (body: typeof changes) => change("PATCH", "/cluster/settings", { body });
+    // The form shows an inherited choice as "hosts", and saving it makes that a choice.
+    if (choice.mode === "inherited" && !changes.witnesses) await send(bodyOf(values));
+    else await save(send);
     touch("cluster/");
   };
   return (
