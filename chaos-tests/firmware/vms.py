@@ -35,7 +35,7 @@ class Vm:
         return run(*self.cluster.command(*words), patience_s=SLOW_PATIENCE_S)
 
     def create(self, *options: str) -> None:
-        """Creates the VM and waits until it runs. By default it is never restarted, so that a test sees its failure."""
+        """Creates the VM and waits until it runs. Without a restart policy, a test sees its failure."""
         if not any(option.startswith("--restart") for option in options):
             options = (*options, "--restart=never")
         self.ctl("vm", "create", self.name, *options, "--start", "--wait", "--timeout=5m")
