@@ -62,6 +62,13 @@ struct Net {
     latency_max_us: u64,
 }
 
+impl Net {
+    /// The machine whose network faults strike `machine`.
+    fn port_of(&self, machine: MachineId) -> MachineId {
+        self.ports.get(&machine).copied().unwrap_or(machine)
+    }
+}
+
 static NET: Mutex<Net> = Mutex::new(Net {
     rules: Vec::new(),
     rules_made: 0,
@@ -155,6 +162,7 @@ pub fn reaches(topic: Topic, caller: MachineId, callee: MachineId, addrs: &[Stri
 
 fn quality_of_way(from: MachineId, to: MachineId, channel: Channel, is_call: bool) -> Quality {
     let net = lock(&NET);
+    let [from, to] = [from, to].map(|machine| net.port_of(machine));
     let applies = |rule: &&Rule| rule.strikes(from, to, channel, is_call);
     let qualities = net
         .rules
@@ -183,7 +191,7 @@ fn fate(from: MachineId, to: MachineId, channel: Channel, is_call: bool) -> Fate
         true => random::between(20, 150),
         false => random::between(50, net.latency_max_us),
     });
-    let [from, to] = [from, to].map(|machine| net.ports.get(&machine).copied().unwrap_or(machine));
+    let [from, to] = [from, to].map(|machine| net.port_of(machine));
     let mut is_reset = false;
     for rule in net
         .rules
