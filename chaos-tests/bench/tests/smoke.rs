@@ -2,7 +2,7 @@
 
 #![allow(clippy::unwrap_used, reason = "a test may, its helpers too")]
 
-#[path = "../../probe/tests/common/qemu_program.rs"]
+#[path = "../../../lib/probe/tests/common/qemu_program.rs"]
 mod qemu_program;
 
 use std::path::{Path, PathBuf};
