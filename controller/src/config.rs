@@ -181,14 +181,11 @@ impl Config {
                 format!("the configuration has {length} bytes, at most {FILE_BYTES_MAX} are allowed");
             return Err(failed(std::io::Error::other(too_large)));
         }
-        let text = std::fs::read_to_string(path).map_err(failed)?;
-        let mut config: Self =
-            serde_json::from_str(text.trim_start_matches('\u{feff}')).map_err(|source| {
-                ConfigError::Form {
-                    path: path.to_owned(),
-                    cause: source,
-                }
-            })?;
+        let text = drover_text::read(path).map_err(failed)?;
+        let mut config: Self = serde_json::from_str(&text).map_err(|source| ConfigError::Form {
+            path: path.to_owned(),
+            cause: source,
+        })?;
         let folder = path.parent().unwrap_or(Path::new(""));
         config.data_dir = folder.join(&config.data_dir);
         config.tls = config.tls.resolve(folder);

@@ -113,7 +113,7 @@ struct TlsSettings {
 impl Context {
     /// Reads the context at `path`. `token` replaces the one that it names.
     pub fn load(path: &Path, token: Option<String>) -> Result<Self> {
-        let text = std::fs::read_to_string(path).map_err(|error| {
+        let text = drover_text::read(path).map_err(|error| {
             CliError::new(
                 Exit::Usage,
                 "context",
@@ -125,8 +125,7 @@ impl Context {
             )
         })?;
         let read = || {
-            let file: ContextFile = serde_json::from_str(text.trim_start_matches('\u{feff}'))
-                .map_err(|error| error.to_string())?;
+            let file: ContextFile = serde_json::from_str(&text).map_err(|error| error.to_string())?;
             file.into_context(path, token)
         };
         read().map_err(|what: String| {
@@ -243,7 +242,7 @@ fn check_private(path: &Path) -> std::result::Result<(), String> {
 
 fn read_token(path: &Path) -> std::result::Result<String, String> {
     check_private(path)?;
-    std::fs::read_to_string(path).map_err(|error| format!("{}: {error}", path.display()))
+    drover_text::read(path).map_err(|error| format!("{}: {error}", path.display()))
 }
 
 /// The context file to use. Commands that were meant for a development cluster must not reach the machine's own.

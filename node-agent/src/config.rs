@@ -144,15 +144,14 @@ impl Config {
             let problem = format!("must have at most {FILE_BYTES_MAX} bytes, got {bytes}");
             return Err(invalid("file", problem));
         }
-        let text = std::fs::read_to_string(path).map_err(unreadable)?;
+        let text = drover_text::read(path).map_err(unreadable)?;
         // VMMs run in their own folders, so all paths must be absolute.
         let path_full = std::path::absolute(path).map_err(unreadable)?;
         let base = path_full.parent().unwrap_or(Path::new("/"));
-        let mut config: Config =
-            serde_json::from_str(text.trim_start_matches('\u{feff}')).map_err(|cause| ConfigError::Form {
-                path: path.to_owned(),
-                cause,
-            })?;
+        let mut config: Config = serde_json::from_str(&text).map_err(|cause| ConfigError::Form {
+            path: path.to_owned(),
+            cause,
+        })?;
         for field in [&mut config.data_dir, &mut config.images_dir, &mut config.vmm] {
             *field = base.join(&field);
         }

@@ -265,13 +265,11 @@ fn basic_authorization(client_id: &str, secret: &str) -> String {
 }
 
 fn read_secret(path: &Path) -> Result<ClientSecret, OidcError> {
-    let text = std::fs::read_to_string(path).map_err(|error| OidcError::Config {
+    let text = drover_text::read(path).map_err(|error| OidcError::Config {
         field: "client_secret_file",
         problem: format!("is {}: {error}", path.display()),
     })?;
-    Ok(ClientSecret::new(
-        text.trim_start_matches('\u{feff}').trim().to_owned(),
-    ))
+    Ok(ClientSecret::new(text.trim().to_owned()))
 }
 
 #[cfg(test)]

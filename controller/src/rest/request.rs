@@ -171,7 +171,8 @@ fn is_json(headers: &HeaderMap) -> bool {
 
 /// Parses a JSON body. Errors give the field, the actual and expected value, and the position.
 fn parse<T: DeserializeOwned>(body: &[u8]) -> Result<T, RestError> {
-    let mut json = serde_json::Deserializer::from_slice(body);
+    let text = drover_text::decode(body).map_err(|error| RestError::invalid("", error.to_string()))?;
+    let mut json = serde_json::Deserializer::from_str(&text);
     let parsed = serde_path_to_error::deserialize(&mut json).map_err(|error| {
         let problem = in_words(&error.inner().to_string());
         let missing = problem.strip_prefix("missing field `");

@@ -54,7 +54,10 @@ pub fn read_machine(descriptor: &[u8], choice: Choice<'_>) -> Result<Machine> {
 /// # Errors
 /// [`crate::Error::Invalid`].
 pub fn read_definition(descriptor: &[u8], choice: Choice<'_>) -> Result<Definition> {
-    let text = xml::decode(descriptor);
+    let text = match drover_text::decode(descriptor) {
+        Ok(text) => text,
+        Err(error) => refuse!("the descriptor cannot be read: {error}"),
+    };
     let document = xml::parse(&text)?;
     let envelope = document.root_element();
     if !is(envelope, "Envelope") {

@@ -7,7 +7,6 @@ use ring::digest::{Algorithm, Context, SHA1_FOR_LEGACY_USE_ONLY, SHA256, SHA512}
 
 use crate::error::{Error, Result, quoted, refuse};
 use crate::files::inner_path;
-use crate::xml::decode;
 
 /// The expected digests of a package's files.
 #[derive(Debug, Default)]
@@ -20,7 +19,10 @@ impl Manifest {
     /// A line has another form or an unknown algorithm.
     pub fn parse(bytes: &[u8]) -> Result<Self> {
         let mut manifest = Self::default();
-        let text = decode(bytes).replace("\r\n", "\n").replace('\r', "\n");
+        let text = match drover_text::decode(bytes) {
+            Ok(text) => text.replace("\r\n", "\n").replace('\r', "\n"),
+            Err(error) => refuse!("the manifest cannot be read: {error}"),
+        };
         let lines = (1..).zip(text.lines().map(str::trim));
         for (number, line) in lines.filter(|(_, line)| !line.is_empty() && !line.starts_with('#')) {
             let Some((name, algorithm, digest)) = parse_line(line) else {

@@ -11,7 +11,7 @@ use crate::error::{Error, Result, listed, quoted, refuse};
 use crate::files::paths_of;
 use crate::machine::{Definition, FileRef, Machine};
 use crate::manifest::{Manifest, Verifier};
-use crate::xml::{TEXT_BYTES_MAX, decode};
+use crate::xml::TEXT_BYTES_MAX;
 
 /// The offset of the signature in a tar header.
 const TAR_MAGIC_AT: usize = 257;
@@ -280,7 +280,7 @@ fn locate(path: &Path) -> Result<(Location, Member)> {
         path.extension()
             .is_some_and(|own| own.eq_ignore_ascii_case(ending))
     };
-    let text = decode(&head).trim_start().to_ascii_lowercase();
+    let text = drover_text::decode_lossy(&head).trim_start().to_ascii_lowercase();
     if text.starts_with("<!doctype html") || text.starts_with("<html") {
         refuse!("{shown} is a web page; download the OVA or OVF again, from its direct link");
     }

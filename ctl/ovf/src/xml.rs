@@ -1,4 +1,4 @@
-//! Text encodings, and access to XML by local names: producers differ in prefixes and even in namespaces.
+//! Access to XML by local names: producers differ in prefixes and even in namespaces.
 
 use roxmltree::{Document, Node, ParsingOptions};
 
@@ -7,24 +7,6 @@ use crate::error::{Result, refuse};
 /// The largest descriptors have licences in many languages, and less than a quarter of this size.
 pub(crate) const TEXT_BYTES_MAX: u64 = 4 << 20;
 const NODES_MAX: u32 = 200_000;
-
-/// The text of a file in UTF-8, UTF-16 or Latin-1. An editor that changes the encoding does not update the XML declaration,
-/// so the bytes decide.
-pub(crate) fn decode(bytes: &[u8]) -> String {
-    let utf16 = |unit: fn([u8; 2]) -> u16| {
-        let units: Vec<u16> = bytes.as_chunks().0.iter().copied().map(unit).collect();
-        String::from_utf16_lossy(&units)
-    };
-    let text = match bytes {
-        [0xff, 0xfe, ..] | [1..=0x7f, 0, ..] => utf16(u16::from_le_bytes),
-        [0xfe, 0xff, ..] | [0, 1..=0x7f, ..] => utf16(u16::from_be_bytes),
-        _ => match std::str::from_utf8(bytes) {
-            Ok(text) => text.to_owned(),
-            Err(_) => bytes.iter().copied().map(char::from).collect(),
-        },
-    };
-    text.trim_start_matches('\u{feff}').to_owned()
-}
 
 /// Parses a descriptor. Entities can be declared only in a DTD, which is refused.
 pub(crate) fn parse(text: &str) -> Result<Document<'_>> {

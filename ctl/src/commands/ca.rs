@@ -1,7 +1,5 @@
 //! `ctl ca`: the cluster's certificate authority and the identities it issues. `create`, `issue` and `renew` need no cluster.
 
-use std::fs::File;
-use std::io::{Read, read_to_string};
 use std::path::{Path, PathBuf};
 
 use clap::{Subcommand, ValueEnum};
@@ -14,10 +12,8 @@ use crate::client::Client;
 use crate::confirm::Consent;
 use crate::failure::{CliError, Exit, Result};
 use crate::output::Output;
+use crate::text_file;
 use crate::units::instant;
-
-/// Bytes that are read of a certificate's file: more than any chain has.
-const PEM_BYTES_MAX: u64 = 64 << 10;
 
 /// `ctl ca …`
 #[derive(Debug, Subcommand)]
@@ -239,8 +235,7 @@ fn save(ca: &ClusterCa, dir: &Path, verb: &str, out: Output) -> Result<()> {
 
 /// A private key that was named by mistake does not leave this machine.
 fn read_certificate(path: &Path) -> Result<String> {
-    let text = File::open(path).and_then(|file| read_to_string(file.take(PEM_BYTES_MAX)));
-    let text = text.map_err(|error| CliError::io(path.display(), &error))?;
+    let text = text_file::read(path)?;
     if text.contains("PRIVATE KEY") || !text.contains("BEGIN CERTIFICATE") {
         return Err(CliError::usage(format!(
             "invalid --file {}, expected a certificate in PEM without its key, such as NAME.pem",

@@ -1,13 +1,13 @@
 //! New passwords: from a file, or typed twice on a terminal that does not show them.
 
-use std::fs::File;
-use std::io::{self, BufRead, BufReader, IsTerminal, Read, Write};
+use std::io::{self, BufRead, IsTerminal, Read, Write};
 use std::path::Path;
 
 use nix::sys::termios::{LocalFlags, Termios};
 
 use crate::failure::{CliError, Result};
 use crate::terminal::TerminalMode;
+use crate::text_file;
 
 /// Bytes that are read: more than any password has.
 const BYTES_MAX: u64 = 4096;
@@ -15,11 +15,9 @@ const BYTES_MAX: u64 = 4096;
 /// The first line of a file, or of standard input for `-`.
 pub fn read(path: &Path) -> Result<String> {
     if path == Path::new("-") {
-        return first_line(io::stdin().lock(), "standard input");
+        return read_line();
     }
-    let name = path.display().to_string();
-    let file = File::open(path).map_err(|error| CliError::io(&name, &error))?;
-    first_line(BufReader::new(file), &name)
+    text_file::read(path).map(|text| first_line(&text))
 }
 
 /// Whether a person can be asked.
@@ -48,20 +46,23 @@ fn prompt(text: &str) -> Result<String> {
     write!(stderr, "{text}")
         .and_then(|()| stderr.flush())
         .map_err(failed)?;
-    let line = first_line(io::stdin().lock(), "standard input");
+    let line = read_line();
     // Enter was not shown either.
     writeln!(stderr).map_err(failed)?;
     line
 }
 
-fn first_line(mut from: impl BufRead, name: &str) -> Result<String> {
-    let mut line = String::new();
-    let read = (&mut from).take(BYTES_MAX).read_line(&mut line);
-    read.map_err(|error| CliError::io(name, &error))?;
-    Ok(line
-        .trim_start_matches('\u{feff}')
-        .trim_end_matches(['\r', '\n'])
-        .to_owned())
+/// Reads no further than the end of the line, so that a terminal needs only Enter.
+fn read_line() -> Result<String> {
+    let mut line = Vec::new();
+    let read = io::stdin().lock().take(BYTES_MAX).read_until(b'\n', &mut line);
+    read.map_err(|error| CliError::io("standard input", &error))?;
+    text_file::decode("standard input", &line).map(|text| first_line(&text))
+}
+
+fn first_line(text: &str) -> String {
+    let line = text.lines().next().unwrap_or_default();
+    line.trim_end_matches('\r').to_owned()
 }
 
 #[cfg(test)]
@@ -74,6 +75,8 @@ mod tests {
         let path = dir.path().join("password");
         std::fs::write(&path, " correct horse \r\nignored\n").unwrap();
         assert_eq!(read(&path).unwrap(), " correct horse ");
+        std::fs::write(&path, b"\xff\xfea\0\r\0\n\0b\0").unwrap();
+        assert_eq!(read(&path).unwrap(), "a");
         assert!(
             read(&dir.path().join("none"))
                 .unwrap_err()

@@ -154,7 +154,7 @@ impl Member {
 
     /// The CAs that it trusts, PEM.
     pub fn authorities(&self) -> Result<String> {
-        fs::read_to_string(&self.tls.ca).map_err(failed(self.tls.ca.display()))
+        drover_text::read(&self.tls.ca).map_err(failed(self.tls.ca.display()))
     }
 
     /// The cluster as its agent sees it.
@@ -230,7 +230,7 @@ pub fn replace_admin(
     scratch: &Scratch,
 ) -> Result<()> {
     let ca = admin_files().ca;
-    let trusted = match fs::read_to_string(&ca) {
+    let trusted = match drover_text::read(&ca) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => String::new(),
         text => text.map_err(failed(ca.display()))?,
     };
@@ -491,10 +491,10 @@ fn sync() -> Result<()> {
 
 fn read<T: DeserializeOwned>(file: &str) -> Result<Option<T>> {
     let path = Path::new(DIR).join(file);
-    match fs::read_to_string(&path) {
+    match drover_text::read(&path) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
         text => text
-            .and_then(|text| Ok(serde_json::from_str(text.trim_start_matches('\u{feff}'))?))
+            .and_then(|text| Ok(serde_json::from_str(&text)?))
             .map_err(failed(path.display())),
     }
 }

@@ -58,12 +58,8 @@ pub async fn collect(context: Option<&Path>) -> Vec<Part> {
 }
 
 async fn daemon(name: &str, path: &Path, log: Result<String>) -> Vec<Part> {
-    let config = fs::read_to_string(path)
-        .and_then(|text| {
-            Ok(serde_json::from_str::<Value>(
-                text.trim_start_matches('\u{feff}'),
-            )?)
-        })
+    let config = drover_text::read(path)
+        .and_then(|text| Ok(serde_json::from_str::<Value>(&text)?))
         .map_err(|error| CliError::io(path.display(), &error));
     let mut parts = vec![(format!("{name}/daemon.log"), log)];
     if let Some(data) = config

@@ -28,15 +28,14 @@ pub fn trusting(field: &str, file: Option<&Path>) -> std::io::Result<Arc<ClientC
 /// # Errors
 /// It contains no certificate.
 pub fn trusting_pem(pem: &[u8]) -> Result<Arc<ClientConfig>, PkiError> {
-    let known = KnownServers::from_pem(pem.strip_prefix("\u{feff}".as_bytes()).unwrap_or(pem))?;
-    Ok(Arc::new(known.client()))
+    Ok(Arc::new(KnownServers::from_pem(pem)?.client()))
 }
 
 /// TLS settings that trust the system's CAs, and the certificates and CAs in `pem`, if it has any. A server's self-signed
 /// certificate may be among them; its name and dates are checked too. Reads files.
 pub fn trusting_system_and(pem: &str) -> Arc<ClientConfig> {
-    let pem = pem.trim_start_matches('\u{feff}').as_bytes();
-    let mut certificates: Vec<_> = CertificateDer::pem_slice_iter(pem)
+    let pem = drover_text::decode_lossy(pem.as_bytes());
+    let mut certificates: Vec<_> = CertificateDer::pem_slice_iter(pem.as_bytes())
         .map_while(Result::ok)
         .collect();
     if certificates.is_empty() {

@@ -56,7 +56,7 @@ fn unread(path: &Path, source: io::Error) -> PkiError {
     }
 }
 
-/// Reads a certificate file, which was opened at `path`.
+/// Reads a certificate file, which was opened at `path`, and converts it to UTF-8.
 pub(crate) fn read(path: &Path, file: &File) -> Result<Vec<u8>, PkiError> {
     let length = file.metadata().map_err(|source| unread(path, source))?.len();
     let mut bytes = vec![0; usize::try_from(length.min(PEM_BYTES_MAX)).unwrap_or(0)];
@@ -69,7 +69,7 @@ pub(crate) fn read(path: &Path, file: &File) -> Result<Vec<u8>, PkiError> {
             problem: format!("{length} bytes are too many for a PEM file; at most {PEM_BYTES_MAX}"),
         });
     }
-    Ok(bytes)
+    Ok(drover_text::decode_lossy(&bytes).into_owned().into_bytes())
 }
 
 /// Reads a private key; fails if other users can read it.

@@ -102,7 +102,8 @@ impl KnownServers {
     /// # Errors
     /// There is no certificate in it.
     pub fn from_pem(pem: &[u8]) -> Result<Self, PkiError> {
-        let certificates: Vec<CertificateDer<'static>> = CertificateDer::pem_slice_iter(pem)
+        let pem = drover_text::decode_lossy(pem);
+        let certificates: Vec<CertificateDer<'static>> = CertificateDer::pem_slice_iter(pem.as_bytes())
             .collect::<Result<_, _>>()
             .unwrap_or_default();
         if certificates.is_empty() {

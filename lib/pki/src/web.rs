@@ -208,6 +208,20 @@ mod tests {
     }
 
     #[test]
+    fn files_saved_as_utf16_are_read() {
+        let folder = tempfile::tempdir().unwrap();
+        WebCertificate::self_signed(folder.path(), names()).unwrap();
+        let [cert, key] = OWN_FILES.map(|name| folder.path().join(name));
+        for path in [&cert, &key] {
+            let text = format!("\u{feff}{}", fs::read_to_string(path).unwrap());
+            let bytes: Vec<u8> = text.encode_utf16().flat_map(u16::to_le_bytes).collect();
+            fs::write(path, bytes).unwrap();
+        }
+        WebCertificate::load(&cert, &key).unwrap();
+        crate::KnownServers::from_pem(&fs::read(&cert).unwrap()).unwrap();
+    }
+
+    #[test]
     fn changed_files_are_read_again_and_unusable_ones_change_nothing() {
         let folder = tempfile::tempdir().unwrap();
         let [first, second] = ["a", "b"].map(|name| folder.path().join(name));

@@ -36,8 +36,8 @@ pub(super) fn problem(file: &File, is_named_like_disk: bool) -> io::Result<Optio
 }
 
 fn classify(head: &[u8], file_bytes: u64, is_named_like_disk: bool) -> Option<&'static str> {
-    let text = String::from_utf8_lossy(head).to_ascii_lowercase();
-    let text = text.trim_start_matches('\u{feff}').trim_start();
+    let text = drover_text::decode_lossy(head).to_ascii_lowercase();
+    let text = text.trim_start();
     let is_text = !head.contains(&0);
     if is_text && text.starts_with('<') && HTML_MARKS.iter().any(|mark| text.contains(mark)) {
         return Some("a web page");

@@ -194,6 +194,7 @@ pub const SUITES: &[Suite] = &[
             light("drover-state"),
             light("drover-storage"),
             light("drover-telemetry"),
+            light("drover-text"),
             light("drover-views"),
             light("drover-vmm"),
             Entry::new("drover-vmm::guests ", Load::Cluster),

@@ -21,15 +21,9 @@ impl Fields {
         body: &[u8],
         action: Option<&'static str>,
     ) -> Result<Self, Fault> {
-        // Editors on Windows begin a file with a byte order mark.
-        let body = body.strip_prefix(b"\xef\xbb\xbf").unwrap_or(body).trim_ascii();
-        if body.starts_with(b"\xff\xfe") || body.starts_with(b"\xfe\xff") {
-            return Err(Fault::invalid(
-                "MalformedJSON",
-                &[],
-                "the body is UTF-16; save it as UTF-8",
-            ));
-        }
+        let text = drover_text::decode(body)
+            .map_err(|error| Fault::invalid("MalformedJSON", &[], format!("invalid JSON: {error}")))?;
+        let body = text.trim_ascii();
         if body.is_empty() {
             return Ok(Self::new(Map::new(), action));
         }
@@ -45,7 +39,7 @@ impl Fields {
                 text,
             ));
         }
-        match serde_json::from_slice(body) {
+        match serde_json::from_str(body) {
             Ok(Value::Object(object)) => Ok(Self::new(object, action)),
             Ok(_) => Err(Fault::invalid(
                 "UnrecognizedRequestBody",

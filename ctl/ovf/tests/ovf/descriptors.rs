@@ -181,14 +181,9 @@ fn a_mac_that_no_nic_can_have_is_ignored() {
 fn encodings_and_line_ends_of_editors_change_nothing() {
     let with_bom = format!("\u{feff}{}", VMWARE.replace('\n', "\r\n"));
     let utf16 = |text: &str, unit: fn(u16) -> [u8; 2]| text.encode_utf16().flat_map(unit).collect();
-    let variants: [Vec<u8>; 7] = [
+    let variants: [Vec<u8>; 5] = [
         utf16(&with_bom, u16::to_le_bytes),
         utf16(&with_bom, u16::to_be_bytes),
-        utf16(VMWARE, u16::to_le_bytes),
-        VMWARE
-            .chars()
-            .map(|character| u8::try_from(character).unwrap())
-            .collect(),
         format!("\n  {VMWARE}").into(),
         VMWARE.replace(">4<", ">\n <!-- was 2 --> 4\n<").into(),
         with_bom.into(),
@@ -196,5 +191,14 @@ fn encodings_and_line_ends_of_editors_change_nothing() {
     let expected = read(VMWARE, None, None).unwrap();
     for bytes in variants {
         assert_eq!(read_machine(&bytes, Choice::default()).unwrap(), expected);
+    }
+}
+
+#[test]
+fn a_descriptor_in_another_encoding_is_refused_with_the_remedy() {
+    let latin1 = VMWARE.chars().map(|character| u8::try_from(character).unwrap());
+    let unmarked_utf16 = VMWARE.encode_utf16().flat_map(u16::to_le_bytes);
+    for bytes in [latin1.collect::<Vec<_>>(), unmarked_utf16.collect()] {
+        assert_refused(read_machine(&bytes, Choice::default()), "save the file as UTF-8");
     }
 }

@@ -19,7 +19,7 @@ pub fn read(path: &Path) -> Result<String> {
 }
 
 fn parse(bytes: &[u8]) -> std::result::Result<String, String> {
-    let text = text_file::decode(bytes).unwrap_or_else(|| String::from_utf8_lossy(bytes).into_owned());
+    let text = drover_text::decode_lossy(bytes);
     if text.contains("PRIVATE KEY") {
         return Err("contains a private key, expected only certificates".to_owned());
     }

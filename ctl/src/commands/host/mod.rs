@@ -24,9 +24,9 @@ use super::{Global, Session};
 use crate::client::{Client, RetryPolicy};
 use crate::confirm::Consent;
 use crate::failure::{CliError, Result};
-use crate::setup;
 use crate::units::{parse_bandwidth_limit, parse_duration};
 use crate::wait::WAIT_DEFAULT;
+use crate::{setup, text_file};
 
 /// A BMC takes its time to answer.
 const BMC_TIMEOUT: Duration = Duration::from_secs(25);
@@ -352,15 +352,9 @@ async fn set_labels(client: &Client, args: &SetHostArgs) -> Result<v1::Host> {
 }
 
 fn bmc_of(args: &SetHostArgs) -> Result<SetHostBmcRequest> {
-    let read = |path: &Option<PathBuf>| {
-        let Some(path) = path else {
-            return Ok(String::new());
-        };
-        std::fs::read_to_string(path).map_err(|error| CliError::io(path.display(), &error))
-    };
+    let read = |path: &Option<PathBuf>| path.as_deref().map_or(Ok(String::new()), text_file::read);
     let credentials = read(&args.bmc_credentials)?;
-    // As an editor may save it.
-    let login = credentials.trim_start_matches('\u{feff}').trim();
+    let login = credentials.trim();
     let login = match (login.split_once(':'), &args.bmc_credentials) {
         (Some((user, password)), _) if !login.contains('\n') => (user, password),
         (_, None) => ("", ""),

@@ -44,11 +44,11 @@ impl Host {
     pub fn read(args: &HostArgs) -> Result<Self> {
         let path = &args.config;
         let hint = "run this command on a host, or name its agent's configuration with --config";
-        let text = std::fs::read_to_string(path).map_err(|error| match error.kind() {
+        let text = drover_text::read(path).map_err(|error| match error.kind() {
             std::io::ErrorKind::NotFound => unusable(path, &error).followed_by(hint),
             _ => unusable(path, &error),
         })?;
-        let mut host: Self = serde_json::from_str(text.trim_start_matches('\u{feff}'))
+        let mut host: Self = serde_json::from_str(&text)
             .map_err(|error| CliError::usage(format!("{}: {error}; {hint}", path.display())))?;
         host.data_dir = path.parent().unwrap_or(Path::new("")).join(&host.data_dir);
         Ok(host)

@@ -10,6 +10,7 @@ use drover_views::requests::{CloudInitChange, NewCloudInit};
 
 use crate::commands::Session;
 use crate::failure::{CliError, Exit, Result};
+use crate::text_file;
 
 /// More of a file than any cluster takes is not read.
 const FILE_BYTES_MAX: u64 = 64 << 10;
@@ -160,27 +161,8 @@ fn bytes(path: &Path) -> Result<Vec<u8>> {
     Ok(content)
 }
 
-/// The text of a file, without the byte order mark that some editors write.
 fn text(path: &Path) -> Result<String> {
-    let content = bytes(path)?;
-    let file = path.display();
-    if content.starts_with(&[0xff, 0xfe]) || content.starts_with(&[0xfe, 0xff]) {
-        return Err(CliError::usage(format!(
-            "{file} is UTF-16 text, save it as UTF-8"
-        )));
-    }
-    match std::str::from_utf8(&content) {
-        Ok(text) => Ok(text.trim_start_matches('\u{feff}').to_owned()),
-        Err(error) => {
-            let valid = String::from_utf8_lossy(&content[..error.valid_up_to()]);
-            let lines = valid.trim_start_matches('\u{feff}').rsplit('\n');
-            let line = lines.clone().count();
-            let character = lines.take(1).flat_map(str::chars).count() + 1;
-            Err(CliError::usage(format!(
-                "{file} is not UTF-8 text (line {line}, character {character}), perhaps Latin-1; save it as UTF-8"
-            )))
-        }
-    }
+    text_file::decode(path.display(), &bytes(path)?)
 }
 
 /// `ctl vm show --user-data`.
@@ -253,10 +235,10 @@ mod tests {
             (
                 b"version: 2\n# K\xfcche",
                 network_config,
-                "(line 2, character 4), perhaps Latin-1",
+                "file: line 2, character 4 is not UTF-8",
             ),
-            (b"\xef\xbb\xbf# \xc3\xa4\xfc", ssh_key, "(line 1, character 4)"),
-            (b"\xff\xfes\0", ssh_key, "UTF-16"),
+            (b"\xef\xbb\xbf# \xc3\xa4\xfc", ssh_key, "line 1, character 4"),
+            (b"s\0s\0", ssh_key, "UTF-16"),
             (b"-----BEGIN OPENSSH PRIVATE KEY-----", ssh_key, "private key"),
             (b"PuTTY-User-Key-File-3: ssh-rsa", ssh_key, "private key"),
         ];

@@ -12,12 +12,12 @@ mod yaml;
 
 use drover_proto::ApiError;
 use drover_proto::v1::VmSpec;
+use drover_text::{decode, decode_lossy};
 
 use self::yaml::{Node, Outline, position};
 use crate::fields::{invalid, quoted};
 use crate::vms::cloud::{NETWORK_CONFIG, SSH_KEYS, USER_DATA, check_sizes};
 
-const BYTE_ORDER_MARK: char = '\u{feff}';
 /// cloud-init looks for the header `MIME-Version` only in these first bytes.
 const MIME_HEADER_BYTES: usize = 4096;
 const TEMPLATE: &str = "## template: jinja";
@@ -54,7 +54,7 @@ enum Format {
 
 /// Checks the cloud-init options of a VM and brings them into the form that cloud-init reads.
 ///
-/// Removes byte order marks, Windows line ends and blank lines at the beginning, and writes SSH keys with single
+/// Converts to plain UTF-8, removes Windows line ends and blank lines at the beginning, and writes SSH keys with single
 /// blanks. Idempotent, so a request may pass through several controllers.
 ///
 /// # Errors
@@ -85,7 +85,7 @@ fn user_data(data: &[u8]) -> Result<Vec<u8>, String> {
     if data.starts_with(&GZIP) {
         return Ok(data.to_vec());
     }
-    let text = decode(data)?;
+    let text = &*decode(data).map_err(|error| error.to_string())?;
     let content = text.trim_ascii_start();
     if content.is_empty() {
         return Err("it is empty".to_owned());
@@ -170,7 +170,7 @@ fn expect_root(outline: &Outline, expected: &Node, description: &str) -> Result<
 }
 
 fn network_config(text: &str) -> Result<String, String> {
-    let text = text.trim_start_matches(BYTE_ORDER_MARK);
+    let text = &*decode_lossy(text.as_bytes());
     let outline = yaml::read(text)?;
     if outline.root.is_none() {
         return Err("it is empty; leave it out to use the addresses of the cluster".to_owned());
@@ -222,7 +222,8 @@ fn ssh_keys(entries: &[String]) -> Result<Vec<String>, ApiError> {
         if let Some(problem) = ssh_key::other_format(entry) {
             return refuse(format!("invalid SSH key: {problem}"));
         }
-        let lines = entry.trim_start_matches(BYTE_ORDER_MARK).lines().map(str::trim);
+        let text = decode_lossy(entry.as_bytes());
+        let lines = text.lines().map(str::trim);
         for line in lines.filter(|line| !line.is_empty() && !line.starts_with('#')) {
             match ssh_key::clean(line) {
                 Ok(key) => keys.push(key),
@@ -234,23 +235,6 @@ fn ssh_keys(entries: &[String]) -> Result<Vec<String>, ApiError> {
         return refuse("spec.cloud_init.ssh_keys has no key, only blank lines and comments".to_owned());
     }
     Ok(keys)
-}
-
-/// The text without its byte order mark.
-fn decode(data: &[u8]) -> Result<&str, String> {
-    if data.starts_with(&[0xff, 0xfe]) || data.starts_with(&[0xfe, 0xff]) {
-        return Err("it is UTF-16 text; save the file as UTF-8".to_owned());
-    }
-    match std::str::from_utf8(data) {
-        Ok(text) => Ok(text.trim_start_matches(BYTE_ORDER_MARK)),
-        Err(error) => {
-            let valid = String::from_utf8_lossy(&data[..error.valid_up_to()]);
-            let (line, character) = position(&valid, valid.len());
-            Err(format!(
-                "line {line}, character {character} is not UTF-8, perhaps Latin-1; save the file as UTF-8"
-            ))
-        }
-    }
 }
 
 #[cfg(test)]

@@ -70,6 +70,7 @@ fn user_data_header_bom_and_line_endings_are_normalized() {
         let data = with_user_data(given).unwrap();
         assert_eq!(String::from_utf8(data).unwrap(), stored);
     }
+    assert_eq!(with_user_data(&b"\xff\xfe#\0!\0a\0"[..]).unwrap(), b"#!a");
     let compressed = vec![0x1f, 0x8b, 8, 0xff, 0xfe];
     assert_eq!(with_user_data(compressed.clone()).unwrap(), compressed);
 }
@@ -102,7 +103,7 @@ fn invalid_user_data_is_rejected_with_position_and_remedy() {
         b"#cloud-config\nhostname: k\xfcche\n",
         "line 2, character 12 is not UTF-8",
     );
-    refused(b"\xff\xfe#\0", "UTF-16");
+    refused(b"#\0!\0", "UTF-16 without a byte order mark");
     for (text, expected) in [
         (" \n", "empty"),
         ("password: hunter2", "line 1 does not say what it is"),
