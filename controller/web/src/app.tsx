@@ -1,8 +1,8 @@
 import { session } from "./api/session";
 import { path } from "./lib/router";
 import { LoginPage } from "./pages/login";
-import { Problem } from "./parts/notice";
-import { Shell } from "./parts/shell";
+import { Problem } from "./parts/feedback/notice";
+import { Shell } from "./parts/layout/shell";
 import { pageAt } from "./routes";
 
 export function App() {

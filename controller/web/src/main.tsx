@@ -1,6 +1,6 @@
 import "./style/tokens.css";
 import "./style/base.css";
-import "./parts/icon.css";
+import "./parts/buttons/icon.css";
 
 import { render } from "preact";
 

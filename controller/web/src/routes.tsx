@@ -21,7 +21,7 @@ import { OperationsPage } from "./pages/operations";
 import { OverviewPage } from "./pages/overview";
 import { VmPage } from "./pages/vm/page";
 import { VmsPage } from "./pages/vms/page";
-import { lazy } from "./parts/lazy";
+import { lazy } from "./parts/layout/lazy";
 
 const ScreenPage = lazy("The screen", async () => (await import("./pages/screen/page")).ScreenPage);
 const StoragePage = lazy("The storage page", async () => (await import("./pages/storage/page")).StoragePage);

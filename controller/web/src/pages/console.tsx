@@ -1,6 +1,6 @@
 // The serial console of a VM. Survives migrations, controller restarts and page reloads.
 
-import "../parts/terminal.css";
+import "../parts/terminal/terminal.css";
 
 import { useEffect, useRef, useState } from "preact/hooks";
 
@@ -10,12 +10,12 @@ import { forbidden } from "../api/session";
 import { vm as vmSource } from "../api/sources";
 import { at } from "../lib/path";
 import { vmState } from "../lib/states";
-import { Button } from "../parts/button";
-import { Check } from "../parts/field";
-import { Notice } from "../parts/notice";
-import { Page } from "../parts/page";
-import { Status } from "../parts/status";
-import type { TerminalHandle } from "../parts/terminal";
+import { Button } from "../parts/buttons/button";
+import { Check } from "../parts/forms/field";
+import { Notice } from "../parts/feedback/notice";
+import { Page } from "../parts/layout/page";
+import { Status } from "../parts/feedback/status";
+import type { TerminalHandle } from "../parts/terminal/terminal";
 
 const CONNECTING: ConsoleState = { state: "connecting" };
 
@@ -34,7 +34,7 @@ export function ConsolePage({ name }: { name: string }) {
     if (!isAllowed || !element) return;
     let close: (() => void) | undefined;
     let isGone = false;
-    void import("../parts/terminal").then(({ openTerminal }) => {
+    void import("../parts/terminal/terminal").then(({ openTerminal }) => {
       if (isGone) return;
       const opened = openTerminal(element, {
         input: (data) => connected.send(data),

@@ -1,11 +1,11 @@
 import { useLive } from "../api/live";
 import { forbidden } from "../api/session";
 import { hosts } from "../api/sources";
-import { ButtonLink } from "../parts/button-link";
-import { HostTable } from "../parts/host-table";
-import { Loaded } from "../parts/loaded";
-import { Page } from "../parts/page";
-import { Panel } from "../parts/panel";
+import { ButtonLink } from "../parts/buttons/button-link";
+import { HostTable } from "../parts/cluster/host-table";
+import { Loaded } from "../parts/feedback/loaded";
+import { Page } from "../parts/layout/page";
+import { Panel } from "../parts/layout/panel";
 
 export function HostsPage() {
   const live = useLive(hosts);

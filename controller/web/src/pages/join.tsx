@@ -11,15 +11,15 @@ import { hosts, pools as poolsSource } from "../api/sources";
 import type { CreatedJoinToken, Host } from "../api/types";
 import { BRIDGE, FOLDER, joinLine, mountedPools } from "../lib/join-line";
 import { at } from "../lib/path";
-import { useAction } from "../parts/action";
-import { Button } from "../parts/button";
-import { Copy } from "../parts/copy";
-import { Notice, Problem } from "../parts/notice";
-import { Page } from "../parts/page";
-import { Panel } from "../parts/panel";
-import { Status } from "../parts/status";
-import { Ago } from "../parts/time";
-import { Name } from "../parts/unbroken";
+import { useAction } from "../parts/feedback/action";
+import { Button } from "../parts/buttons/button";
+import { Copy } from "../parts/buttons/copy";
+import { Notice, Problem } from "../parts/feedback/notice";
+import { Page } from "../parts/layout/page";
+import { Panel } from "../parts/layout/panel";
+import { Status } from "../parts/feedback/status";
+import { Ago } from "../parts/text/time";
+import { Name } from "../parts/text/unbroken";
 
 export function JoinPage() {
   const [created, setCreated] = useState<CreatedJoinToken | null>(null);

@@ -3,10 +3,10 @@ import "./login.css";
 import { useLayoutEffect, useRef, useState } from "preact/hooks";
 
 import { logIn, offersSingleSignOn } from "../api/session";
-import { useAction } from "../parts/action";
-import { Button } from "../parts/button";
-import { TextField } from "../parts/field";
-import { Notice, Problem } from "../parts/notice";
+import { useAction } from "../parts/feedback/action";
+import { Button } from "../parts/buttons/button";
+import { TextField } from "../parts/forms/field";
+import { Notice, Problem } from "../parts/feedback/notice";
 
 /** `ended`: the session has expired, and the user returns to the same page after logging in. */
 export function LoginPage({ ended }: { ended: boolean }) {

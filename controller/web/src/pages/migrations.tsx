@@ -1,10 +1,10 @@
 import { useLive } from "../api/live";
 import { migrations } from "../api/sources";
 import { hasEnded } from "../lib/states";
-import { Loaded } from "../parts/loaded";
-import { MigrationTable } from "../parts/migration-table";
-import { Page } from "../parts/page";
-import { Panel } from "../parts/panel";
+import { Loaded } from "../parts/feedback/loaded";
+import { MigrationTable } from "../parts/vms/migration-table";
+import { Page } from "../parts/layout/page";
+import { Panel } from "../parts/layout/panel";
 
 export function MigrationsPage() {
   const live = useLive(migrations);

@@ -1,4 +1,4 @@
-import { Page } from "../parts/page";
+import { Page } from "../parts/layout/page";
 
 export function MissingPage() {
   return (

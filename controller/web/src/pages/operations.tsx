@@ -1,9 +1,9 @@
 import { operations } from "../api/sources";
 import { isActive } from "../lib/states";
-import { Loaded } from "../parts/loaded";
-import { OperationTable, useOperations } from "../parts/operation";
-import { Page } from "../parts/page";
-import { Panel } from "../parts/panel";
+import { Loaded } from "../parts/feedback/loaded";
+import { OperationTable, useOperations } from "../parts/cluster/operation";
+import { Page } from "../parts/layout/page";
+import { Panel } from "../parts/layout/panel";
 
 export function OperationsPage() {
   const live = useOperations(operations);

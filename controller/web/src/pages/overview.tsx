@@ -11,16 +11,16 @@ import { count, counted, mib } from "../lib/format";
 import { addresses } from "../lib/links";
 import { type Matter, mattersOf } from "../lib/problems";
 import { memberState } from "../lib/states";
-import { ButtonLink } from "../parts/button-link";
-import { HostTable } from "../parts/host-table";
-import { Loaded } from "../parts/loaded";
-import { Notice, Problem } from "../parts/notice";
-import { Page } from "../parts/page";
-import { Panel } from "../parts/panel";
-import { SilenceButton } from "../parts/silence-button";
-import { Status } from "../parts/status";
-import { Ago } from "../parts/time";
-import { Name, unbroken } from "../parts/unbroken";
+import { ButtonLink } from "../parts/buttons/button-link";
+import { HostTable } from "../parts/cluster/host-table";
+import { Loaded } from "../parts/feedback/loaded";
+import { Notice, Problem } from "../parts/feedback/notice";
+import { Page } from "../parts/layout/page";
+import { Panel } from "../parts/layout/panel";
+import { SilenceButton } from "../parts/cluster/silence-button";
+import { Status } from "../parts/feedback/status";
+import { Ago } from "../parts/text/time";
+import { Name, unbroken } from "../parts/text/unbroken";
 
 /** Prefetches the overview's data without waiting for the session check. */
 export function readOverviewAhead(): void {

@@ -1,8 +1,8 @@
 // The access page: users and their credentials.
 
 import { forbidden } from "../../api/session";
-import { Notice } from "../../parts/notice";
-import { Page } from "../../parts/page";
+import { Notice } from "../../parts/feedback/notice";
+import { Page } from "../../parts/layout/page";
 import { PublicationsPanel } from "./publications";
 import { QuotasPanel } from "./quotas";
 import { RevocationsPanel } from "./revocations";

@@ -5,12 +5,12 @@ import { touch, useLive } from "../../api/live";
 import { forbidden } from "../../api/session";
 import { images, networks, publications, stoppedVmsMatching, users } from "../../api/sources";
 import type { Publication } from "../../api/types";
-import { FormDialog } from "../../parts/dialog";
-import { DialogButton } from "../../parts/dialog-button";
-import { Check, Choice, TextField } from "../../parts/field";
-import { LiveTable } from "../../parts/live-table";
-import { NameChoice } from "../../parts/name-choice";
-import { Panel } from "../../parts/panel";
+import { FormDialog } from "../../parts/dialogs/dialog";
+import { DialogButton } from "../../parts/dialogs/dialog-button";
+import { Check, Choice, TextField } from "../../parts/forms/field";
+import { LiveTable } from "../../parts/tables/live-table";
+import { NameChoice } from "../../parts/forms/name-choice";
+import { Panel } from "../../parts/layout/panel";
 
 type Kind = Publication["kind"];
 

@@ -8,14 +8,14 @@ import { quotas } from "../../api/sources";
 import type { Quota } from "../../api/types";
 import { count, mib } from "../../lib/format";
 import { parseMib } from "../../lib/size";
-import { Confirm } from "../../parts/confirm";
-import { FormDialog } from "../../parts/dialog";
-import { DialogButton } from "../../parts/dialog-button";
-import { byField, useEdit } from "../../parts/edit";
-import { TextField } from "../../parts/field";
-import { LabelField } from "../../parts/labels-field";
-import { LiveTable } from "../../parts/live-table";
-import { Panel } from "../../parts/panel";
+import { Confirm } from "../../parts/dialogs/confirm";
+import { FormDialog } from "../../parts/dialogs/dialog";
+import { DialogButton } from "../../parts/dialogs/dialog-button";
+import { byField, useEdit } from "../../parts/forms/edit";
+import { TextField } from "../../parts/forms/field";
+import { LabelField } from "../../parts/forms/labels-field";
+import { LiveTable } from "../../parts/tables/live-table";
+import { Panel } from "../../parts/layout/panel";
 
 export function QuotasPanel() {
   const live = useLive(quotas);

@@ -4,13 +4,13 @@ import { change } from "../../api/client";
 import { list, touch, useLive, type Source } from "../../api/live";
 import type { components } from "../../api/schema";
 import { cluster, users } from "../../api/sources";
-import { Button } from "../../parts/button";
-import { FormDialog } from "../../parts/dialog";
-import { Check, Choice, TextArea, TextField } from "../../parts/field";
-import { Loaded } from "../../parts/loaded";
-import { Notice } from "../../parts/notice";
-import { Panel } from "../../parts/panel";
-import { Ago } from "../../parts/time";
+import { Button } from "../../parts/buttons/button";
+import { FormDialog } from "../../parts/dialogs/dialog";
+import { Check, Choice, TextArea, TextField } from "../../parts/forms/field";
+import { Loaded } from "../../parts/feedback/loaded";
+import { Notice } from "../../parts/feedback/notice";
+import { Panel } from "../../parts/layout/panel";
+import { Ago } from "../../parts/text/time";
 
 type Revocation = components["schemas"]["RevocationView"];
 

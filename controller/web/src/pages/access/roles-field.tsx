@@ -2,9 +2,9 @@
 
 import type { RoleBinding } from "../../api/types";
 import { ROLE_MEANINGS, ROLES } from "../../lib/roles";
-import { Choice } from "../../parts/field";
-import { LabelField } from "../../parts/labels-field";
-import { ListField } from "../../parts/list-field";
+import { Choice } from "../../parts/forms/field";
+import { LabelField } from "../../parts/forms/labels-field";
+import { ListField } from "../../parts/forms/list-field";
 
 const CHOICES = ROLES.map((role) => [role, `${role}: ${ROLE_MEANINGS[role]}`] as const);
 

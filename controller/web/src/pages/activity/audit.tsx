@@ -2,12 +2,12 @@ import { usePagedList } from "../../api/paged";
 import { forbidden } from "../../api/session";
 import { query, setQuery } from "../../lib/router";
 import { callerName, inWords } from "../../lib/words";
-import { LongTable } from "../../parts/long-table";
-import { Notice, Problem } from "../../parts/notice";
-import { Status } from "../../parts/status";
-import { Subject } from "../../parts/subject";
-import { Ago } from "../../parts/time";
-import { unbroken } from "../../parts/unbroken";
+import { LongTable } from "../../parts/tables/long-table";
+import { Notice, Problem } from "../../parts/feedback/notice";
+import { Status } from "../../parts/feedback/status";
+import { Subject } from "../../parts/text/subject";
+import { Ago } from "../../parts/text/time";
+import { unbroken } from "../../parts/text/unbroken";
 
 export function AuditLog() {
   const denied = forbidden("admin");

@@ -6,12 +6,12 @@ import type { Event } from "../../api/types";
 import { count, counted } from "../../lib/format";
 import { kindOf, merge, olderThan } from "../../lib/event-log";
 import { query, setQuery } from "../../lib/router";
-import { useAction } from "../../parts/action";
-import { Button } from "../../parts/button";
-import { Problem } from "../../parts/notice";
-import { Subject } from "../../parts/subject";
-import { Ago } from "../../parts/time";
-import { unbroken } from "../../parts/unbroken";
+import { useAction } from "../../parts/feedback/action";
+import { Button } from "../../parts/buttons/button";
+import { Problem } from "../../parts/feedback/notice";
+import { Subject } from "../../parts/text/subject";
+import { Ago } from "../../parts/text/time";
+import { unbroken } from "../../parts/text/unbroken";
 
 const AT_ONCE = 200;
 const KINDS = ["vm", "host", "migration", "volume", "network", "snapshot", "controller", "user", "cluster"];

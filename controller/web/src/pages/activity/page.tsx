@@ -1,11 +1,11 @@
 // The activity page: cluster events and the audit log.
 
-import "../../parts/tabs.css";
+import "../../parts/layout/tabs.css";
 import "./activity.css";
 
 import { withQuery } from "../../lib/path";
 import { query } from "../../lib/router";
-import { Page } from "../../parts/page";
+import { Page } from "../../parts/layout/page";
 import { AuditLog } from "./audit";
 import { EventLog } from "./events";
 

@@ -8,17 +8,17 @@ import { forbidden, forbiddenForAllVms, seesCluster } from "../../api/session";
 import { cluster } from "../../api/sources";
 import type { Operation, VmBackup } from "../../api/types";
 import { instant } from "../../lib/format";
-import { useAction } from "../../parts/action";
-import { Button } from "../../parts/button";
-import { Confirm } from "../../parts/confirm";
-import { CopyFields, type CopyOptions } from "../../parts/copy-fields";
-import { FormDialog } from "../../parts/dialog";
-import { DialogButton } from "../../parts/dialog-button";
-import { Check, Choice, NameField } from "../../parts/field";
-import { useForm } from "../../parts/form";
-import { Notice } from "../../parts/notice";
-import { PoolField } from "../../parts/pool-field";
-import { say } from "../../parts/toasts";
+import { useAction } from "../../parts/feedback/action";
+import { Button } from "../../parts/buttons/button";
+import { Confirm } from "../../parts/dialogs/confirm";
+import { CopyFields, type CopyOptions } from "../../parts/vms/copy-fields";
+import { FormDialog } from "../../parts/dialogs/dialog";
+import { DialogButton } from "../../parts/dialogs/dialog-button";
+import { Check, Choice, NameField } from "../../parts/forms/field";
+import { useForm } from "../../parts/forms/form";
+import { Notice } from "../../parts/feedback/notice";
+import { PoolField } from "../../parts/storage/pool-field";
+import { say } from "../../parts/feedback/toasts";
 import { type NetworkMapping, NetworksField } from "./networks-field";
 
 /** The slot of the kernel. Only lower slots hold volumes. */

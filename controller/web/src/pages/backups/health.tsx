@@ -7,10 +7,10 @@ import { forbidden } from "../../api/session";
 import type { BackupStatus } from "../../api/types";
 import { problemsOf, problemState, usageText } from "../../lib/backups";
 import { instant } from "../../lib/format";
-import { Confirm } from "../../parts/confirm";
-import { DialogButton } from "../../parts/dialog-button";
-import { Check } from "../../parts/field";
-import { Because, Notice } from "../../parts/notice";
+import { Confirm } from "../../parts/dialogs/confirm";
+import { DialogButton } from "../../parts/dialogs/dialog-button";
+import { Check } from "../../parts/forms/field";
+import { Because, Notice } from "../../parts/feedback/notice";
 import { announce } from "./actions";
 
 export function BackupHealth({ status }: { status: BackupStatus }) {

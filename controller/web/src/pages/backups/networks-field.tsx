@@ -1,8 +1,8 @@
 import { useLive } from "../../api/live";
 import { networks, vmsMatching } from "../../api/sources";
 import type { VmBackup } from "../../api/types";
-import { Choice, TextField } from "../../parts/field";
-import { ListField } from "../../parts/list-field";
+import { Choice, TextField } from "../../parts/forms/field";
+import { ListField } from "../../parts/forms/list-field";
 
 /** Moves a backup's NICs in the network `from` to `to`. If `to` is empty, the NICs are left out. */
 export interface NetworkMapping {

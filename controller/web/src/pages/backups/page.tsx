@@ -1,10 +1,10 @@
 // The backups of all VMs, their stores and their policies.
 
-import "../../parts/tabs.css";
+import "../../parts/layout/tabs.css";
 
 import { seesCluster } from "../../api/session";
-import { Page } from "../../parts/page";
-import { Panel } from "../../parts/panel";
+import { Page } from "../../parts/layout/page";
+import { Panel } from "../../parts/layout/panel";
 import { PoliciesPanel } from "./policies";
 import { StatusTable } from "./status";
 import { NewestBackupsPanel, StoredBackups } from "./stored";

@@ -8,17 +8,17 @@ import { backupPolicies, backupStores } from "../../api/sources";
 import type { BackupPolicy, FreezePolicy } from "../../api/types";
 import { PERIODS, retentionForm, retentionOf, retentionText } from "../../lib/backups";
 import { listed } from "../../lib/labels";
-import { Confirm } from "../../parts/confirm";
-import { FormDialog } from "../../parts/dialog";
-import { DialogButton } from "../../parts/dialog-button";
-import { byField, useEdit } from "../../parts/edit";
-import { Check, Choice, NameField, TextField } from "../../parts/field";
-import { Folded } from "../../parts/folded";
-import { LabelsField } from "../../parts/labels-field";
-import { LiveTable } from "../../parts/live-table";
-import { Panel } from "../../parts/panel";
-import { SelectedVms } from "../../parts/policy-notes";
-import { Ago } from "../../parts/time";
+import { Confirm } from "../../parts/dialogs/confirm";
+import { FormDialog } from "../../parts/dialogs/dialog";
+import { DialogButton } from "../../parts/dialogs/dialog-button";
+import { byField, useEdit } from "../../parts/forms/edit";
+import { Check, Choice, NameField, TextField } from "../../parts/forms/field";
+import { Folded } from "../../parts/layout/folded";
+import { LabelsField } from "../../parts/forms/labels-field";
+import { LiveTable } from "../../parts/tables/live-table";
+import { Panel } from "../../parts/layout/panel";
+import { SelectedVms } from "../../parts/cluster/policy-notes";
+import { Ago } from "../../parts/text/time";
 import { DaysField, RetentionField, WEEKDAYS } from "./policy-fields";
 
 const FREEZING: readonly (readonly [FreezePolicy, string])[] = [

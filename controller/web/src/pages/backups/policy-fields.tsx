@@ -3,7 +3,7 @@
 import "./policy-fields.css";
 
 import { PERIODS, type RetentionForm } from "../../lib/backups";
-import { Check, TextField } from "../../parts/field";
+import { Check, TextField } from "../../parts/forms/field";
 
 export const WEEKDAYS = ["mon", "tue", "wed", "thu", "fri", "sat", "sun"];
 

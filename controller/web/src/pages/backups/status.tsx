@@ -4,9 +4,9 @@ import { usePagedList } from "../../api/paged";
 import type { BackupStatus } from "../../api/types";
 import { backupState } from "../../lib/backups";
 import { at } from "../../lib/path";
-import { PagedTable } from "../../parts/paged-table";
-import { Status } from "../../parts/status";
-import { Ago } from "../../parts/time";
+import { PagedTable } from "../../parts/tables/paged-table";
+import { Status } from "../../parts/feedback/status";
+import { Ago } from "../../parts/text/time";
 
 export function StatusTable() {
   const list = usePagedList("/backup-status", {}, "operation/");

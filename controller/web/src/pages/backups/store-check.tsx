@@ -7,10 +7,10 @@ import { type ApiError, errorOf } from "../../api/errors";
 import type { HostChecks } from "../../api/types";
 import { forEach } from "../../lib/each";
 import { counted } from "../../lib/format";
-import { Button } from "../../parts/button";
-import { Dialog } from "../../parts/dialog";
-import { Notice, Problem } from "../../parts/notice";
-import { Name, unbroken } from "../../parts/unbroken";
+import { Button } from "../../parts/buttons/button";
+import { Dialog } from "../../parts/dialogs/dialog";
+import { Notice, Problem } from "../../parts/feedback/notice";
+import { Name, unbroken } from "../../parts/text/unbroken";
 
 const PARALLEL = 8;
 

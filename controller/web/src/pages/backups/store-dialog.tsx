@@ -9,13 +9,13 @@ import { touch } from "../../api/live";
 import type { BackupStore } from "../../api/types";
 import { newRecoveryKey, parseRecoveryKey } from "../../lib/backups";
 import { download } from "../../lib/download";
-import { Button } from "../../parts/button";
-import { FormDialog } from "../../parts/dialog";
-import { byField, useEdit } from "../../parts/edit";
-import { Check, Choice, FileField, NameField, TextArea, TextField } from "../../parts/field";
-import { Folded } from "../../parts/folded";
-import { Notice } from "../../parts/notice";
-import { sayError } from "../../parts/toasts";
+import { Button } from "../../parts/buttons/button";
+import { FormDialog } from "../../parts/dialogs/dialog";
+import { byField, useEdit } from "../../parts/forms/edit";
+import { Check, Choice, FileField, NameField, TextArea, TextField } from "../../parts/forms/field";
+import { Folded } from "../../parts/layout/folded";
+import { Notice } from "../../parts/feedback/notice";
+import { sayError } from "../../parts/feedback/toasts";
 
 async function keyIn(file: File | null): Promise<string> {
   const key = parseRecoveryKey((await file?.slice(0, 1024).text()) ?? "");

@@ -1,9 +1,9 @@
 import { readFile } from "../../api/client";
 import { forbidden } from "../../api/session";
 import { download } from "../../lib/download";
-import { useAction } from "../../parts/action";
-import { Button } from "../../parts/button";
-import { Panel } from "../../parts/panel";
+import { useAction } from "../../parts/feedback/action";
+import { Button } from "../../parts/buttons/button";
+import { Panel } from "../../parts/layout/panel";
 
 async function saveBackup(): Promise<void> {
   download(`drover-${new Date().toISOString().slice(0, 10)}.backup`, await readFile("/cluster/backup"));

@@ -8,12 +8,12 @@ import type { BalanceMove } from "../../api/types";
 import { counted } from "../../lib/format";
 import { at } from "../../lib/path";
 import { hasEnded } from "../../lib/states";
-import { useAction } from "../../parts/action";
-import { Button } from "../../parts/button";
-import { Loaded } from "../../parts/loaded";
-import { Panel } from "../../parts/panel";
-import { TaskProgress, useTask } from "../../parts/task";
-import { Name, unbroken } from "../../parts/unbroken";
+import { useAction } from "../../parts/feedback/action";
+import { Button } from "../../parts/buttons/button";
+import { Loaded } from "../../parts/feedback/loaded";
+import { Panel } from "../../parts/layout/panel";
+import { TaskProgress, useTask } from "../../parts/feedback/task";
+import { Name, unbroken } from "../../parts/text/unbroken";
 
 /** Migrates one VM at a time. It stops at the first failure, because later moves rely on earlier ones. */
 async function apply(moves: readonly BalanceMove[], task: Task): Promise<void> {

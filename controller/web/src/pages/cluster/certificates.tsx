@@ -4,12 +4,12 @@ import { forbidden } from "../../api/session";
 import { cluster, hosts } from "../../api/sources";
 import { now } from "../../lib/clock";
 import { download } from "../../lib/download";
-import { Confirm } from "../../parts/confirm";
-import { DialogButton } from "../../parts/dialog-button";
-import { Loaded } from "../../parts/loaded";
-import { Panel } from "../../parts/panel";
-import { Status } from "../../parts/status";
-import { Ago } from "../../parts/time";
+import { Confirm } from "../../parts/dialogs/confirm";
+import { DialogButton } from "../../parts/dialogs/dialog-button";
+import { Loaded } from "../../parts/feedback/loaded";
+import { Panel } from "../../parts/layout/panel";
+import { Status } from "../../parts/feedback/status";
+import { Ago } from "../../parts/text/time";
 
 const ROWS_MAX = 10;
 

@@ -1,6 +1,6 @@
 // Cluster-wide settings and administration.
 
-import { Page } from "../../parts/page";
+import { Page } from "../../parts/layout/page";
 import { BackupPanel } from "./backup";
 import { BalancePanel } from "./balance";
 import { CertificatesPanel } from "./certificates";

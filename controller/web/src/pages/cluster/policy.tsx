@@ -3,12 +3,12 @@ import { touch, useLive } from "../../api/live";
 import { forbidden } from "../../api/session";
 import { policy as policySource } from "../../api/sources";
 import type { Policy } from "../../api/types";
-import { FormDialog } from "../../parts/dialog";
-import { DialogButton } from "../../parts/dialog-button";
-import { byField, useEdit } from "../../parts/edit";
-import { Check, TextField } from "../../parts/field";
-import { Loaded } from "../../parts/loaded";
-import { Facts, Panel } from "../../parts/panel";
+import { FormDialog } from "../../parts/dialogs/dialog";
+import { DialogButton } from "../../parts/dialogs/dialog-button";
+import { byField, useEdit } from "../../parts/forms/edit";
+import { Check, TextField } from "../../parts/forms/field";
+import { Loaded } from "../../parts/feedback/loaded";
+import { Facts, Panel } from "../../parts/layout/panel";
 
 export function PolicyPanel() {
   const live = useLive(policySource);

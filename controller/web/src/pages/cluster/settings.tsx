@@ -7,15 +7,15 @@ import type { Cluster } from "../../api/types";
 import { edited } from "../../lib/edit";
 import { span } from "../../lib/format";
 import { policyChange, policyForm, policyInWords } from "../../lib/migration-policy";
-import { FormDialog } from "../../parts/dialog";
-import { DialogButton } from "../../parts/dialog-button";
-import { useEdit } from "../../parts/edit";
-import { Check, TextField } from "../../parts/field";
-import { Folded } from "../../parts/folded";
-import { Loaded } from "../../parts/loaded";
-import { MigrationPolicyFields } from "../../parts/migration-policy-fields";
-import { Notice } from "../../parts/notice";
-import { Facts, Panel } from "../../parts/panel";
+import { FormDialog } from "../../parts/dialogs/dialog";
+import { DialogButton } from "../../parts/dialogs/dialog-button";
+import { useEdit } from "../../parts/forms/edit";
+import { Check, TextField } from "../../parts/forms/field";
+import { Folded } from "../../parts/layout/folded";
+import { Loaded } from "../../parts/feedback/loaded";
+import { MigrationPolicyFields } from "../../parts/vms/migration-policy-fields";
+import { Notice } from "../../parts/feedback/notice";
+import { Facts, Panel } from "../../parts/layout/panel";
 
 const HOUR_MS = 3_600_000;
 

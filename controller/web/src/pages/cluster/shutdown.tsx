@@ -5,13 +5,13 @@ import { touch, useLive } from "../../api/live";
 import { forbidden } from "../../api/session";
 import { clusterStatus } from "../../api/sources";
 import { shutdownProgress } from "../../lib/shutdown";
-import { Confirm } from "../../parts/confirm";
-import { FormDialog } from "../../parts/dialog";
-import { DialogButton } from "../../parts/dialog-button";
-import { TextField } from "../../parts/field";
-import { Loaded } from "../../parts/loaded";
-import { Notice } from "../../parts/notice";
-import { Panel } from "../../parts/panel";
+import { Confirm } from "../../parts/dialogs/confirm";
+import { FormDialog } from "../../parts/dialogs/dialog";
+import { DialogButton } from "../../parts/dialogs/dialog-button";
+import { TextField } from "../../parts/forms/field";
+import { Loaded } from "../../parts/feedback/loaded";
+import { Notice } from "../../parts/feedback/notice";
+import { Panel } from "../../parts/layout/panel";
 
 export function ShutdownPanel() {
   const live = useLive(clusterStatus);

@@ -9,11 +9,11 @@ import { forbidden } from "../../api/session";
 import { clusterStatus } from "../../api/sources";
 import type { UndecidedHost } from "../../api/types";
 import { counted } from "../../lib/format";
-import { Button } from "../../parts/button";
-import { Confirm } from "../../parts/confirm";
-import { Check } from "../../parts/field";
-import { Facts, Panel } from "../../parts/panel";
-import { say } from "../../parts/toasts";
+import { Button } from "../../parts/buttons/button";
+import { Confirm } from "../../parts/dialogs/confirm";
+import { Check } from "../../parts/forms/field";
+import { Facts, Panel } from "../../parts/layout/panel";
+import { say } from "../../parts/feedback/toasts";
 
 export function UndecidedHostsPanel() {
   const hosts = useLive(clusterStatus).value?.availability?.undecided_hosts ?? [];

@@ -2,9 +2,9 @@ import { change, read } from "../../api/client";
 import { touch } from "../../api/live";
 import type { WitnessChoice } from "../../api/types";
 import { words } from "../../lib/labels";
-import { FormDialog } from "../../parts/dialog";
-import { byField, useEdit } from "../../parts/edit";
-import { Choice, TextField } from "../../parts/field";
+import { FormDialog } from "../../parts/dialogs/dialog";
+import { byField, useEdit } from "../../parts/forms/edit";
+import { Choice, TextField } from "../../parts/forms/field";
 
 const MODES = [
   ["controllers", "beside the controllers (default)"],

@@ -3,11 +3,11 @@ import { forbidden } from "../../api/session";
 import { clusterStatus } from "../../api/sources";
 import type { Availability } from "../../api/types";
 import { counted } from "../../lib/format";
-import { DialogButton } from "../../parts/dialog-button";
-import { Loaded } from "../../parts/loaded";
-import { Facts, Panel } from "../../parts/panel";
-import { Status } from "../../parts/status";
-import { Name } from "../../parts/unbroken";
+import { DialogButton } from "../../parts/dialogs/dialog-button";
+import { Loaded } from "../../parts/feedback/loaded";
+import { Facts, Panel } from "../../parts/layout/panel";
+import { Status } from "../../parts/feedback/status";
+import { Name } from "../../parts/text/unbroken";
 import { WitnessDialog } from "./witness-dialog";
 
 export function WitnessesPanel() {

@@ -5,11 +5,11 @@ import { type DirectionForm, directionForm, NEW_PEER, rulesOf } from "../../lib/
 import { words } from "../../lib/labels";
 import { at } from "../../lib/path";
 import { navigate } from "../../lib/router";
-import { FormDialog } from "../../parts/dialog";
-import { byField, useEdit } from "../../parts/edit";
-import { Check, NameField, TextField } from "../../parts/field";
-import { LabelsField } from "../../parts/labels-field";
-import { ListField } from "../../parts/list-field";
+import { FormDialog } from "../../parts/dialogs/dialog";
+import { byField, useEdit } from "../../parts/forms/edit";
+import { Check, NameField, TextField } from "../../parts/forms/field";
+import { LabelsField } from "../../parts/forms/labels-field";
+import { ListField } from "../../parts/forms/list-field";
 import { PeersField } from "./peers-field";
 
 function valuesOf(policy: FirewallPolicy | null) {

@@ -6,12 +6,12 @@ import { useLive } from "../../api/live";
 import { firewallExplanation } from "../../api/sources";
 import type { FirewallPath } from "../../api/types";
 import { forwardText, verdictText } from "../../lib/firewall";
-import { Button } from "../../parts/button";
-import { TextField } from "../../parts/field";
-import { useForm } from "../../parts/form";
-import { Loaded } from "../../parts/loaded";
-import { Facts, Panel } from "../../parts/panel";
-import { Status } from "../../parts/status";
+import { Button } from "../../parts/buttons/button";
+import { TextField } from "../../parts/forms/field";
+import { useForm } from "../../parts/forms/form";
+import { Loaded } from "../../parts/feedback/loaded";
+import { Facts, Panel } from "../../parts/layout/panel";
+import { Status } from "../../parts/feedback/status";
 
 export function ExplainPanel() {
   const { values, field } = useForm({ from: "", to: "", service: "" });

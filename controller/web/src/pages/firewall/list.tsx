@@ -4,11 +4,11 @@ import { firewallPolicies } from "../../api/sources";
 import type { FirewallPolicy } from "../../api/types";
 import { count, counted } from "../../lib/format";
 import { at } from "../../lib/path";
-import { DialogButton } from "../../parts/dialog-button";
-import { Loaded } from "../../parts/loaded";
-import { Page } from "../../parts/page";
-import { Panel } from "../../parts/panel";
-import { PolicyHints } from "../../parts/policy-notes";
+import { DialogButton } from "../../parts/dialogs/dialog-button";
+import { Loaded } from "../../parts/feedback/loaded";
+import { Page } from "../../parts/layout/page";
+import { Panel } from "../../parts/layout/panel";
+import { PolicyHints } from "../../parts/cluster/policy-notes";
 import { PolicyDialog } from "./dialog";
 import { ExplainPanel } from "./explain";
 

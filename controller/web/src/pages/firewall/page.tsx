@@ -9,14 +9,14 @@ import { ruleText } from "../../lib/firewall";
 import { counted } from "../../lib/format";
 import { at } from "../../lib/path";
 import { navigate } from "../../lib/router";
-import { Confirm } from "../../parts/confirm";
-import { DialogButton } from "../../parts/dialog-button";
-import { droppedPackets, Enforcement } from "../../parts/firewall-status";
-import { Loaded } from "../../parts/loaded";
-import { Page } from "../../parts/page";
-import { Facts, Panel } from "../../parts/panel";
-import { PolicyNotes } from "../../parts/policy-notes";
-import { Name } from "../../parts/unbroken";
+import { Confirm } from "../../parts/dialogs/confirm";
+import { DialogButton } from "../../parts/dialogs/dialog-button";
+import { droppedPackets, Enforcement } from "../../parts/vms/firewall-status";
+import { Loaded } from "../../parts/feedback/loaded";
+import { Page } from "../../parts/layout/page";
+import { Facts, Panel } from "../../parts/layout/panel";
+import { PolicyNotes } from "../../parts/cluster/policy-notes";
+import { Name } from "../../parts/text/unbroken";
 import { PolicyDialog } from "./dialog";
 
 export function FirewallPolicyPage({ name }: { name: string }) {

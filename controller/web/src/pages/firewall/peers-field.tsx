@@ -2,9 +2,9 @@ import "./peers-field.css";
 
 import { NEW_PEER, type PeerForm } from "../../lib/firewall";
 import { words } from "../../lib/labels";
-import { Button } from "../../parts/button";
-import { Choice, TextField } from "../../parts/field";
-import { LabelsField } from "../../parts/labels-field";
+import { Button } from "../../parts/buttons/button";
+import { Choice, TextField } from "../../parts/forms/field";
+import { LabelsField } from "../../parts/forms/labels-field";
 
 const KINDS = [
   ["labels", "VMs with labels"],

@@ -5,12 +5,12 @@ import { forbidden } from "../../api/session";
 import type { Host } from "../../api/types";
 import { at } from "../../lib/path";
 import { navigate } from "../../lib/router";
-import { useAction } from "../../parts/action";
-import { Button } from "../../parts/button";
-import { ButtonLink } from "../../parts/button-link";
-import { Confirm } from "../../parts/confirm";
-import { Check, Choice } from "../../parts/field";
-import { say } from "../../parts/toasts";
+import { useAction } from "../../parts/feedback/action";
+import { Button } from "../../parts/buttons/button";
+import { ButtonLink } from "../../parts/buttons/button-link";
+import { Confirm } from "../../parts/dialogs/confirm";
+import { Check, Choice } from "../../parts/forms/field";
+import { say } from "../../parts/feedback/toasts";
 
 const DATA_CHOICES = [
   ["", "refuse if there is any"],

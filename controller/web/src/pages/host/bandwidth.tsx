@@ -5,10 +5,10 @@ import { currentHost } from "../../api/current";
 import { touch } from "../../api/live";
 import { forbidden } from "../../api/session";
 import type { Host } from "../../api/types";
-import { Button } from "../../parts/button";
-import { FormDialog } from "../../parts/dialog";
-import { byField, useEdit } from "../../parts/edit";
-import { TextField } from "../../parts/field";
+import { Button } from "../../parts/buttons/button";
+import { FormDialog } from "../../parts/dialogs/dialog";
+import { byField, useEdit } from "../../parts/forms/edit";
+import { TextField } from "../../parts/forms/field";
 
 export function BandwidthButton({ host }: { host: Host }) {
   const [isOpen, setOpen] = useState(false);

@@ -2,13 +2,13 @@ import { change } from "../../api/client";
 import { touch } from "../../api/live";
 import { forbidden } from "../../api/session";
 import type { Host } from "../../api/types";
-import { Confirm } from "../../parts/confirm";
-import { FormDialog } from "../../parts/dialog";
-import { DialogButton } from "../../parts/dialog-button";
-import { Check, TextArea, TextField } from "../../parts/field";
-import { useForm } from "../../parts/form";
-import { Notice } from "../../parts/notice";
-import { Facts, Panel } from "../../parts/panel";
+import { Confirm } from "../../parts/dialogs/confirm";
+import { FormDialog } from "../../parts/dialogs/dialog";
+import { DialogButton } from "../../parts/dialogs/dialog-button";
+import { Check, TextArea, TextField } from "../../parts/forms/field";
+import { useForm } from "../../parts/forms/form";
+import { Notice } from "../../parts/feedback/notice";
+import { Facts, Panel } from "../../parts/layout/panel";
 
 export function BmcPanel({ host }: { host: Host }) {
   const { name, bmc, bmc_identity, bmc_check_problem } = host;

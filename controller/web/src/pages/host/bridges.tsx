@@ -4,10 +4,10 @@ import { touch } from "../../api/live";
 import { forbidden } from "../../api/session";
 import type { Host } from "../../api/types";
 import { labelChange, listed } from "../../lib/labels";
-import { FormDialog } from "../../parts/dialog";
-import { DialogButton } from "../../parts/dialog-button";
-import { useEdit } from "../../parts/edit";
-import { TextField } from "../../parts/field";
+import { FormDialog } from "../../parts/dialogs/dialog";
+import { DialogButton } from "../../parts/dialogs/dialog-button";
+import { useEdit } from "../../parts/forms/edit";
+import { TextField } from "../../parts/forms/field";
 
 /** The bridges that the cluster has added to a host, such as `lan=br0`. */
 export function addedBridges({ bridges }: Host): string[] {

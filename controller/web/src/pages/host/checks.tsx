@@ -3,12 +3,12 @@
 import { touch, useLive } from "../../api/live";
 import { hostChecks } from "../../api/sources";
 import { counted } from "../../lib/format";
-import { Button } from "../../parts/button";
-import { Loaded } from "../../parts/loaded";
-import { Panel } from "../../parts/panel";
-import { Status } from "../../parts/status";
-import { Ago } from "../../parts/time";
-import { unbroken } from "../../parts/unbroken";
+import { Button } from "../../parts/buttons/button";
+import { Loaded } from "../../parts/feedback/loaded";
+import { Panel } from "../../parts/layout/panel";
+import { Status } from "../../parts/feedback/status";
+import { Ago } from "../../parts/text/time";
+import { unbroken } from "../../parts/text/unbroken";
 
 export function ChecksPanel({ host }: { host: string }) {
   const live = useLive(hostChecks(host));

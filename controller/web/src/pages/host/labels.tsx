@@ -6,10 +6,10 @@ import { touch } from "../../api/live";
 import { forbidden } from "../../api/session";
 import type { Host } from "../../api/types";
 import { labelChange } from "../../lib/labels";
-import { Button } from "../../parts/button";
-import { FormDialog } from "../../parts/dialog";
-import { useEdit } from "../../parts/edit";
-import { LabelsField } from "../../parts/labels-field";
+import { Button } from "../../parts/buttons/button";
+import { FormDialog } from "../../parts/dialogs/dialog";
+import { useEdit } from "../../parts/forms/edit";
+import { LabelsField } from "../../parts/forms/labels-field";
 
 export function LabelsButton({ host }: { host: Host }) {
   const [isOpen, setOpen] = useState(false);

@@ -3,8 +3,8 @@
 import type { Host } from "../../api/types";
 import { at } from "../../lib/path";
 import { callerName } from "../../lib/words";
-import { Because, Notice } from "../../parts/notice";
-import { Ago } from "../../parts/time";
+import { Because, Notice } from "../../parts/feedback/notice";
+import { Ago } from "../../parts/text/time";
 
 /** Whether a sandbox lacks only the layers that require a root agent or the newest kernels. */
 function needsNoAction(sandbox: string): boolean {

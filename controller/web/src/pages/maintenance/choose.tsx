@@ -5,12 +5,12 @@ import { hosts } from "../../api/sources";
 import { counted } from "../../lib/format";
 import { at } from "../../lib/path";
 import { hostState } from "../../lib/states";
-import { ButtonLink } from "../../parts/button-link";
-import { Loaded } from "../../parts/loaded";
-import { Page } from "../../parts/page";
-import { Panel } from "../../parts/panel";
-import { Status } from "../../parts/status";
-import { Name } from "../../parts/unbroken";
+import { ButtonLink } from "../../parts/buttons/button-link";
+import { Loaded } from "../../parts/feedback/loaded";
+import { Page } from "../../parts/layout/page";
+import { Panel } from "../../parts/layout/panel";
+import { Status } from "../../parts/feedback/status";
+import { Name } from "../../parts/text/unbroken";
 
 export function ChooseHostPage() {
   const live = useLive(hosts);

@@ -9,14 +9,14 @@ import { drainProgress, ignoresCeph } from "../../lib/drain";
 import { bytes, counted } from "../../lib/format";
 import { at } from "../../lib/path";
 import { hasEnded } from "../../lib/states";
-import { useAction } from "../../parts/action";
-import { Button } from "../../parts/button";
-import { Meter } from "../../parts/meter";
-import { MigrationTable } from "../../parts/migration-table";
-import { Panel } from "../../parts/panel";
-import { Status } from "../../parts/status";
-import { Ago } from "../../parts/time";
-import { unbroken } from "../../parts/unbroken";
+import { useAction } from "../../parts/feedback/action";
+import { Button } from "../../parts/buttons/button";
+import { Meter } from "../../parts/feedback/meter";
+import { MigrationTable } from "../../parts/vms/migration-table";
+import { Panel } from "../../parts/layout/panel";
+import { Status } from "../../parts/feedback/status";
+import { Ago } from "../../parts/text/time";
+import { unbroken } from "../../parts/text/unbroken";
 
 export function DrainingStep({ host }: { host: Host }) {
   const { name, drain } = host;

@@ -9,14 +9,14 @@ import { drainPlan } from "../../api/sources";
 import type { DrainPlan, Host, OnStuck } from "../../api/types";
 import { bytes, counted, micros, millis } from "../../lib/format";
 import { at } from "../../lib/path";
-import { useAction } from "../../parts/action";
-import { Button } from "../../parts/button";
-import { Check, Choice, TextField } from "../../parts/field";
-import { Loaded } from "../../parts/loaded";
-import { Because, Notice, Problem } from "../../parts/notice";
-import { Panel } from "../../parts/panel";
-import { SideEffectList } from "../../parts/side-effects";
-import { unbroken } from "../../parts/unbroken";
+import { useAction } from "../../parts/feedback/action";
+import { Button } from "../../parts/buttons/button";
+import { Check, Choice, TextField } from "../../parts/forms/field";
+import { Loaded } from "../../parts/feedback/loaded";
+import { Because, Notice, Problem } from "../../parts/feedback/notice";
+import { Panel } from "../../parts/layout/panel";
+import { SideEffectList } from "../../parts/feedback/side-effects";
+import { unbroken } from "../../parts/text/unbroken";
 import { RestoreButtons } from "./restore";
 
 const ON_STUCK = [

@@ -6,10 +6,10 @@ import type { Host } from "../../api/types";
 import { ignoresCeph } from "../../lib/drain";
 import { counted } from "../../lib/format";
 import { callerName } from "../../lib/words";
-import { useAction } from "../../parts/action";
-import { Button } from "../../parts/button";
-import { SideEffectList } from "../../parts/side-effects";
-import { Ago } from "../../parts/time";
+import { useAction } from "../../parts/feedback/action";
+import { Button } from "../../parts/buttons/button";
+import { SideEffectList } from "../../parts/feedback/side-effects";
+import { Ago } from "../../parts/text/time";
 import { RestoreButtons } from "./restore";
 
 /** The step after the drain: the host is empty, and safe to reboot unless the drain ignored Ceph. */

@@ -1,8 +1,8 @@
 import { actOnHost } from "../../api/host-actions";
 import { forbidden } from "../../api/session";
 import type { Host } from "../../api/types";
-import { useAction } from "../../parts/action";
-import { Button } from "../../parts/button";
+import { useAction } from "../../parts/feedback/action";
+import { Button } from "../../parts/buttons/button";
 
 /** Buttons that uncordon the host, optionally migrating its VMs back. */
 export function RestoreButtons({ host }: { host: Host }) {

@@ -2,9 +2,9 @@
 
 import type { Pool } from "../../api/types";
 import { DEFAULTS, type OptionsForm } from "../../lib/migration-options";
-import { Check, Choice, TextField } from "../../parts/field";
-import { Folded } from "../../parts/folded";
-import { MigrationPolicyFields } from "../../parts/migration-policy-fields";
+import { Check, Choice, TextField } from "../../parts/forms/field";
+import { Folded } from "../../parts/layout/folded";
+import { MigrationPolicyFields } from "../../parts/vms/migration-policy-fields";
 
 const COMPRESSIONS = [
   ["auto", "auto: only if it is faster"],

@@ -8,12 +8,12 @@ import { forbidden } from "../../api/session";
 import type { Placement, Vm } from "../../api/types";
 import { at } from "../../lib/path";
 import { navigate } from "../../lib/router";
-import { useAction } from "../../parts/action";
-import { Button } from "../../parts/button";
-import { Notice, Problem } from "../../parts/notice";
-import { Panel } from "../../parts/panel";
-import { PoolField } from "../../parts/pool-field";
-import { Name } from "../../parts/unbroken";
+import { useAction } from "../../parts/feedback/action";
+import { Button } from "../../parts/buttons/button";
+import { Notice, Problem } from "../../parts/feedback/notice";
+import { Panel } from "../../parts/layout/panel";
+import { PoolField } from "../../parts/storage/pool-field";
+import { Name } from "../../parts/text/unbroken";
 
 export function hasNoRun({ state }: Vm): boolean {
   return state === "stopped" || state === "pending" || state === "failed";

@@ -4,7 +4,7 @@ import { Fragment } from "preact";
 
 import type { Blackout, Forecast } from "../../api/types";
 import { between, micros, percent } from "../../lib/format";
-import { Panel } from "../../parts/panel";
+import { Panel } from "../../parts/layout/panel";
 
 const PARTS = [
   ["pause", "Pause", "stopping the vCPUs and flushing the disks"],

@@ -6,9 +6,9 @@ import type { Migration, Progress } from "../../api/types";
 import { bytes, millis, percent, rate } from "../../lib/format";
 import { EMPTY, withPoint } from "../../lib/history";
 import { isCopyingDisks } from "../../lib/migration";
-import { Chart, type Line } from "../../parts/chart";
-import { CopyMeter } from "../../parts/meter";
-import { Facts, Panel } from "../../parts/panel";
+import { Chart, type Line } from "../../parts/load/chart";
+import { CopyMeter } from "../../parts/feedback/meter";
+import { Facts, Panel } from "../../parts/layout/panel";
 
 const REMAINING: Line[] = [{ name: "Left to send", colour: "--series-1", text: bytes }];
 const SPEEDS: Line[] = [

@@ -6,11 +6,11 @@ import type { Network } from "../../api/types";
 import { canIsolate, EMPTY_NETWORK, type NetworkForm, networkOf } from "../../lib/networks";
 import { at } from "../../lib/path";
 import { navigate } from "../../lib/router";
-import { FormDialog } from "../../parts/dialog";
-import { byField, useEdit } from "../../parts/edit";
-import { Check, Choice, NameField, TextField } from "../../parts/field";
-import { Folded } from "../../parts/folded";
-import { type Form, useForm } from "../../parts/form";
+import { FormDialog } from "../../parts/dialogs/dialog";
+import { byField, useEdit } from "../../parts/forms/edit";
+import { Check, Choice, NameField, TextField } from "../../parts/forms/field";
+import { Folded } from "../../parts/layout/folded";
+import { type Form, useForm } from "../../parts/forms/form";
 import { GatewayHostChoice, IsolateCheck } from "./nat";
 
 const KINDS = [

@@ -5,12 +5,12 @@ import { touch } from "../../api/live";
 import { forbidden } from "../../api/session";
 import type { Network, PortForward } from "../../api/types";
 import { at } from "../../lib/path";
-import { Confirm } from "../../parts/confirm";
-import { FormDialog } from "../../parts/dialog";
-import { DialogButton } from "../../parts/dialog-button";
-import { Choice, TextField } from "../../parts/field";
-import { useForm } from "../../parts/form";
-import { Panel } from "../../parts/panel";
+import { Confirm } from "../../parts/dialogs/confirm";
+import { FormDialog } from "../../parts/dialogs/dialog";
+import { DialogButton } from "../../parts/dialogs/dialog-button";
+import { Choice, TextField } from "../../parts/forms/field";
+import { useForm } from "../../parts/forms/form";
+import { Panel } from "../../parts/layout/panel";
 
 const PROTOCOLS = [
   ["tcp", "TCP"],

@@ -4,10 +4,10 @@ import type { Network } from "../../api/types";
 import { count, counted } from "../../lib/format";
 import { kindOf } from "../../lib/networks";
 import { at } from "../../lib/path";
-import { DialogButton } from "../../parts/dialog-button";
-import { Page } from "../../parts/page";
-import { PagedTable } from "../../parts/paged-table";
-import { Status } from "../../parts/status";
+import { DialogButton } from "../../parts/dialogs/dialog-button";
+import { Page } from "../../parts/layout/page";
+import { PagedTable } from "../../parts/tables/paged-table";
+import { Status } from "../../parts/feedback/status";
 import { CreateDialog } from "./dialogs";
 
 export function NetworksPage() {

@@ -7,12 +7,12 @@ import { forbidden } from "../../api/session";
 import { hosts } from "../../api/sources";
 import type { Network } from "../../api/types";
 import { listed } from "../../lib/labels";
-import { Confirm } from "../../parts/confirm";
-import { FormDialog } from "../../parts/dialog";
-import { DialogButton } from "../../parts/dialog-button";
-import { byField, useEdit } from "../../parts/edit";
-import { Check, type CheckProps, Choice, type ChoiceProps, TextField } from "../../parts/field";
-import { Facts, Panel } from "../../parts/panel";
+import { Confirm } from "../../parts/dialogs/confirm";
+import { FormDialog } from "../../parts/dialogs/dialog";
+import { DialogButton } from "../../parts/dialogs/dialog-button";
+import { byField, useEdit } from "../../parts/forms/edit";
+import { Check, type CheckProps, Choice, type ChoiceProps, TextField } from "../../parts/forms/field";
+import { Facts, Panel } from "../../parts/layout/panel";
 
 interface NatProps {
   network: Network;

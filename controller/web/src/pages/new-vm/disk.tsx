@@ -3,16 +3,16 @@ import { images, publications } from "../../api/sources";
 import type { Publication } from "../../api/types";
 import { imageNames, type ImageSource } from "../../lib/images";
 import type { NewVmForm } from "../../lib/new-vm";
-import { Button } from "../../parts/button";
-import { Check, Choice, TextField } from "../../parts/field";
-import type { Form } from "../../parts/form";
-import { ImageFields } from "../../parts/image-fields";
-import { NameChoice } from "../../parts/name-choice";
-import { Notice } from "../../parts/notice";
-import { Panel } from "../../parts/panel";
-import { PoolField } from "../../parts/pool-field";
-import { SizeField } from "../../parts/size-field";
-import { VolumeField } from "../../parts/volume-field";
+import { Button } from "../../parts/buttons/button";
+import { Check, Choice, TextField } from "../../parts/forms/field";
+import type { Form } from "../../parts/forms/form";
+import { ImageFields } from "../../parts/storage/image-fields";
+import { NameChoice } from "../../parts/forms/name-choice";
+import { Notice } from "../../parts/feedback/notice";
+import { Panel } from "../../parts/layout/panel";
+import { PoolField } from "../../parts/storage/pool-field";
+import { SizeField } from "../../parts/forms/size-field";
+import { VolumeField } from "../../parts/storage/volume-field";
 
 const BOOTS = [
   ["image", "a cloud image or an installer's ISO"],

@@ -2,7 +2,7 @@ import { useLive } from "../../api/live";
 import { choices } from "../../api/sources";
 import type { Network, NewNetwork } from "../../api/types";
 import { kindOf } from "../../lib/networks";
-import { Choice, TextField } from "../../parts/field";
+import { Choice, TextField } from "../../parts/forms/field";
 
 const NO_NETWORK = "Without a network, the guest is reachable only by its console";
 

@@ -1,8 +1,8 @@
 // The notifications page: who is told about problems, and which problems are silenced.
 
 import { forbidden } from "../../api/session";
-import { Notice } from "../../parts/notice";
-import { Page } from "../../parts/page";
+import { Notice } from "../../parts/feedback/notice";
+import { Page } from "../../parts/layout/page";
 import { SilencesPanel } from "./silences";
 import { TargetsPanel } from "./targets";
 

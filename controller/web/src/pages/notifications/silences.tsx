@@ -5,14 +5,14 @@ import { touch, useLive } from "../../api/live";
 import { forbidden } from "../../api/session";
 import { silences } from "../../api/sources";
 import type { Silence } from "../../api/types";
-import { useAction } from "../../parts/action";
-import { Button } from "../../parts/button";
-import { DialogButton } from "../../parts/dialog-button";
-import { LiveTable } from "../../parts/live-table";
-import { Panel } from "../../parts/panel";
-import { ALL_KINDS, SilenceDialog } from "../../parts/silence-button";
-import { Subject } from "../../parts/subject";
-import { Ago } from "../../parts/time";
+import { useAction } from "../../parts/feedback/action";
+import { Button } from "../../parts/buttons/button";
+import { DialogButton } from "../../parts/dialogs/dialog-button";
+import { LiveTable } from "../../parts/tables/live-table";
+import { Panel } from "../../parts/layout/panel";
+import { ALL_KINDS, SilenceDialog } from "../../parts/cluster/silence-button";
+import { Subject } from "../../parts/text/subject";
+import { Ago } from "../../parts/text/time";
 
 export function SilencesPanel() {
   const live = useLive(silences);

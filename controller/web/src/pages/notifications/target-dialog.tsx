@@ -4,11 +4,11 @@ import { change, readAll } from "../../api/client";
 import { consistently, entryOf } from "../../api/current";
 import { touch } from "../../api/live";
 import type { NotifyTarget } from "../../api/types";
-import { FormDialog } from "../../parts/dialog";
-import { byField, useEdit } from "../../parts/edit";
-import { Check, Choice, NameField, TextArea, TextField } from "../../parts/field";
-import { Folded } from "../../parts/folded";
-import type { Form } from "../../parts/form";
+import { FormDialog } from "../../parts/dialogs/dialog";
+import { byField, useEdit } from "../../parts/forms/edit";
+import { Check, Choice, NameField, TextArea, TextField } from "../../parts/forms/field";
+import { Folded } from "../../parts/layout/folded";
+import type { Form } from "../../parts/forms/form";
 
 const MAILTO = /^mailto:/i;
 

@@ -5,14 +5,14 @@ import { touch, useLive } from "../../api/live";
 import { notifyTargets } from "../../api/sources";
 import type { NotifyTarget } from "../../api/types";
 import { span } from "../../lib/format";
-import { useAction } from "../../parts/action";
-import { Button } from "../../parts/button";
-import { Confirm } from "../../parts/confirm";
-import { DialogButton } from "../../parts/dialog-button";
-import { LiveTable } from "../../parts/live-table";
-import { Panel } from "../../parts/panel";
-import { Status } from "../../parts/status";
-import { Ago } from "../../parts/time";
+import { useAction } from "../../parts/feedback/action";
+import { Button } from "../../parts/buttons/button";
+import { Confirm } from "../../parts/dialogs/confirm";
+import { DialogButton } from "../../parts/dialogs/dialog-button";
+import { LiveTable } from "../../parts/tables/live-table";
+import { Panel } from "../../parts/layout/panel";
+import { Status } from "../../parts/feedback/status";
+import { Ago } from "../../parts/text/time";
 import { TargetDialog } from "./target-dialog";
 
 export function TargetsPanel() {

@@ -11,12 +11,12 @@ import { vm as vmSource } from "../../api/sources";
 import type { KeyboardLayout, Vm } from "../../api/types";
 import { at } from "../../lib/path";
 import { vmState } from "../../lib/states";
-import { Button } from "../../parts/button";
-import { Confirm } from "../../parts/confirm";
-import { Check } from "../../parts/field";
-import { Notice } from "../../parts/notice";
-import { Page } from "../../parts/page";
-import { Status } from "../../parts/status";
+import { Button } from "../../parts/buttons/button";
+import { Confirm } from "../../parts/dialogs/confirm";
+import { Check } from "../../parts/forms/field";
+import { Notice } from "../../parts/feedback/notice";
+import { Page } from "../../parts/layout/page";
+import { Status } from "../../parts/feedback/status";
 import { TypeTextDialog } from "./type-text";
 import { Viewer } from "./viewer";
 

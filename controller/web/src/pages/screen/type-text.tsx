@@ -4,8 +4,8 @@ import { useState } from "preact/hooks";
 
 import { change } from "../../api/client";
 import type { KeyboardLayout } from "../../api/types";
-import { FormDialog } from "../../parts/dialog";
-import { Choice, TextArea } from "../../parts/field";
+import { FormDialog } from "../../parts/dialogs/dialog";
+import { Choice, TextArea } from "../../parts/forms/field";
 
 const LAYOUTS = [
   ["us", "English (US), and all firmware and boot loaders"],

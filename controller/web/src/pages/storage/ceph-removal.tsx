@@ -6,12 +6,12 @@ import { change } from "../../api/client";
 import { touch } from "../../api/live";
 import { forbidden } from "../../api/session";
 import type { CephDaemon } from "../../api/types";
-import { useAction } from "../../parts/action";
-import { Button } from "../../parts/button";
-import { Confirm } from "../../parts/confirm";
-import { DialogButton } from "../../parts/dialog-button";
-import { Check, Choice } from "../../parts/field";
-import { say } from "../../parts/toasts";
+import { useAction } from "../../parts/feedback/action";
+import { Button } from "../../parts/buttons/button";
+import { Confirm } from "../../parts/dialogs/confirm";
+import { DialogButton } from "../../parts/dialogs/dialog-button";
+import { Check, Choice } from "../../parts/forms/field";
+import { say } from "../../parts/feedback/toasts";
 
 const MODES = [
   ["copy", "copy it to other disks first"],

@@ -6,13 +6,13 @@ import type { CephCluster, CephDaemon, CephProblem } from "../../api/types";
 import { daemonState, HEALTH_TONES } from "../../lib/ceph";
 import { bytes } from "../../lib/format";
 import { at } from "../../lib/path";
-import { Loaded } from "../../parts/loaded";
-import { Meter } from "../../parts/meter";
-import { Because, Notice } from "../../parts/notice";
-import { Facts, Panel } from "../../parts/panel";
-import { Status } from "../../parts/status";
-import { Ago } from "../../parts/time";
-import { Name, unbroken } from "../../parts/unbroken";
+import { Loaded } from "../../parts/feedback/loaded";
+import { Meter } from "../../parts/feedback/meter";
+import { Because, Notice } from "../../parts/feedback/notice";
+import { Facts, Panel } from "../../parts/layout/panel";
+import { Status } from "../../parts/feedback/status";
+import { Ago } from "../../parts/text/time";
+import { Name, unbroken } from "../../parts/text/unbroken";
 import { DiskActions } from "./ceph-removal";
 
 export function CephSection() {

@@ -9,18 +9,18 @@ import { images } from "../../api/sources";
 import type { Image } from "../../api/types";
 import { bytes, counted } from "../../lib/format";
 import { EMPTY_SOURCE } from "../../lib/images";
-import { Button } from "../../parts/button";
-import { Confirm } from "../../parts/confirm";
-import { FormDialog } from "../../parts/dialog";
-import { DialogButton } from "../../parts/dialog-button";
-import { Check } from "../../parts/field";
-import { useForm } from "../../parts/form";
-import { ImageFields } from "../../parts/image-fields";
-import { LiveTable } from "../../parts/live-table";
-import { Panel } from "../../parts/panel";
-import { Status } from "../../parts/status";
-import { TaskProgress, useTask } from "../../parts/task";
-import { unbroken } from "../../parts/unbroken";
+import { Button } from "../../parts/buttons/button";
+import { Confirm } from "../../parts/dialogs/confirm";
+import { FormDialog } from "../../parts/dialogs/dialog";
+import { DialogButton } from "../../parts/dialogs/dialog-button";
+import { Check } from "../../parts/forms/field";
+import { useForm } from "../../parts/forms/form";
+import { ImageFields } from "../../parts/storage/image-fields";
+import { LiveTable } from "../../parts/tables/live-table";
+import { Panel } from "../../parts/layout/panel";
+import { Status } from "../../parts/feedback/status";
+import { TaskProgress, useTask } from "../../parts/feedback/task";
+import { unbroken } from "../../parts/text/unbroken";
 
 export function ImagesPanel() {
   // Poll, because the hosts' checks of a new image emit no events.

@@ -1,11 +1,11 @@
 // The cluster's volumes, images, pools, Ceph and trash.
 
-import "../../parts/tabs.css";
+import "../../parts/layout/tabs.css";
 
 import { useLive } from "../../api/live";
 import { seesCluster } from "../../api/session";
 import { ceph } from "../../api/sources";
-import { Page } from "../../parts/page";
+import { Page } from "../../parts/layout/page";
 import { CephSection } from "./ceph";
 import { ImagesPanel } from "./images";
 import { PoolsPanel } from "./pools";

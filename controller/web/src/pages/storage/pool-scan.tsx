@@ -6,11 +6,11 @@ import { forbidden } from "../../api/session";
 import { poolScan } from "../../api/sources";
 import type { PoolEntry } from "../../api/types";
 import { mib } from "../../lib/format";
-import { Button } from "../../parts/button";
-import { Dialog, FormDialog } from "../../parts/dialog";
-import { Check, TextField } from "../../parts/field";
-import { LabelField } from "../../parts/labels-field";
-import { Loaded } from "../../parts/loaded";
+import { Button } from "../../parts/buttons/button";
+import { Dialog, FormDialog } from "../../parts/dialogs/dialog";
+import { Check, TextField } from "../../parts/forms/field";
+import { LabelField } from "../../parts/forms/labels-field";
+import { Loaded } from "../../parts/feedback/loaded";
 import { MIB } from "./volume-dialogs";
 
 interface Props {

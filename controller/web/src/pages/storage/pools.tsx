@@ -7,16 +7,16 @@ import { pools } from "../../api/sources";
 import type { Pool } from "../../api/types";
 import { counted } from "../../lib/format";
 import { at } from "../../lib/path";
-import { Button } from "../../parts/button";
-import { Confirm } from "../../parts/confirm";
-import { FormDialog } from "../../parts/dialog";
-import { DialogButton } from "../../parts/dialog-button";
-import { TextField } from "../../parts/field";
-import { LiveTable } from "../../parts/live-table";
-import { SpaceMeter } from "../../parts/meter";
-import { Panel } from "../../parts/panel";
-import { say } from "../../parts/toasts";
-import { Name, unbroken } from "../../parts/unbroken";
+import { Button } from "../../parts/buttons/button";
+import { Confirm } from "../../parts/dialogs/confirm";
+import { FormDialog } from "../../parts/dialogs/dialog";
+import { DialogButton } from "../../parts/dialogs/dialog-button";
+import { TextField } from "../../parts/forms/field";
+import { LiveTable } from "../../parts/tables/live-table";
+import { SpaceMeter } from "../../parts/feedback/meter";
+import { Panel } from "../../parts/layout/panel";
+import { say } from "../../parts/feedback/toasts";
+import { Name, unbroken } from "../../parts/text/unbroken";
 import { ScanDialog } from "./pool-scan";
 
 /** Maximum number of hosts listed by name. More are shown as a count. */

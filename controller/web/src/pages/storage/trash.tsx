@@ -10,16 +10,16 @@ import { forbidden, forbiddenForAllVms } from "../../api/session";
 import { trash } from "../../api/sources";
 import type { TrashEntry } from "../../api/types";
 import { bytes } from "../../lib/format";
-import { Button } from "../../parts/button";
-import { Confirm } from "../../parts/confirm";
-import { FormDialog } from "../../parts/dialog";
-import { DialogButton } from "../../parts/dialog-button";
-import { TextField } from "../../parts/field";
-import { LiveTable } from "../../parts/live-table";
-import { Notice } from "../../parts/notice";
-import { Panel } from "../../parts/panel";
-import { Ago } from "../../parts/time";
-import { say } from "../../parts/toasts";
+import { Button } from "../../parts/buttons/button";
+import { Confirm } from "../../parts/dialogs/confirm";
+import { FormDialog } from "../../parts/dialogs/dialog";
+import { DialogButton } from "../../parts/dialogs/dialog-button";
+import { TextField } from "../../parts/forms/field";
+import { LiveTable } from "../../parts/tables/live-table";
+import { Notice } from "../../parts/feedback/notice";
+import { Panel } from "../../parts/layout/panel";
+import { Ago } from "../../parts/text/time";
+import { say } from "../../parts/feedback/toasts";
 
 const KINDS: Record<TrashEntry["kind"], string> = {
   vm: "VM",

@@ -8,14 +8,14 @@ import { images, pools } from "../../api/sources";
 import type { Volume } from "../../api/types";
 import { imageNames } from "../../lib/images";
 import { isLocal } from "../../lib/storage";
-import { Confirm } from "../../parts/confirm";
-import { FormDialog } from "../../parts/dialog";
-import { Check, Choice, TextField } from "../../parts/field";
-import { LabelField } from "../../parts/labels-field";
-import { Notice } from "../../parts/notice";
-import { PoolField, poolOption } from "../../parts/pool-field";
-import { RenameDialog } from "../../parts/rename-dialog";
-import { SizeField } from "../../parts/size-field";
+import { Confirm } from "../../parts/dialogs/confirm";
+import { FormDialog } from "../../parts/dialogs/dialog";
+import { Check, Choice, TextField } from "../../parts/forms/field";
+import { LabelField } from "../../parts/forms/labels-field";
+import { Notice } from "../../parts/feedback/notice";
+import { PoolField, poolOption } from "../../parts/storage/pool-field";
+import { RenameDialog } from "../../parts/dialogs/rename-dialog";
+import { SizeField } from "../../parts/forms/size-field";
 
 export const MIB = 2 ** 20;
 

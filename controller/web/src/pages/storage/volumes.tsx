@@ -12,14 +12,14 @@ import { counted, mib, percent } from "../../lib/format";
 import { at } from "../../lib/path";
 import { query } from "../../lib/router";
 import { volumeState } from "../../lib/storage";
-import { useAction } from "../../parts/action";
-import { Button } from "../../parts/button";
-import { ConfirmCancel } from "../../parts/confirm";
-import { DialogButton } from "../../parts/dialog-button";
-import { PagedTable } from "../../parts/paged-table";
-import { QueryField } from "../../parts/query-field";
-import { Status } from "../../parts/status";
-import { say } from "../../parts/toasts";
+import { useAction } from "../../parts/feedback/action";
+import { Button } from "../../parts/buttons/button";
+import { ConfirmCancel } from "../../parts/dialogs/confirm";
+import { DialogButton } from "../../parts/dialogs/dialog-button";
+import { PagedTable } from "../../parts/tables/paged-table";
+import { QueryField } from "../../parts/forms/query-field";
+import { Status } from "../../parts/feedback/status";
+import { say } from "../../parts/feedback/toasts";
 import {
   CreateDialog,
   DeleteDialog,

@@ -7,11 +7,11 @@ import { useLive } from "../../api/live";
 import { forbidden } from "../../api/session";
 import { backupStores } from "../../api/sources";
 import type { Operation, Vm } from "../../api/types";
-import { FormDialog } from "../../parts/dialog";
-import { DialogButton } from "../../parts/dialog-button";
-import { Choice } from "../../parts/field";
-import { Loaded } from "../../parts/loaded";
-import { Panel } from "../../parts/panel";
+import { FormDialog } from "../../parts/dialogs/dialog";
+import { DialogButton } from "../../parts/dialogs/dialog-button";
+import { Choice } from "../../parts/forms/field";
+import { Loaded } from "../../parts/feedback/loaded";
+import { Panel } from "../../parts/layout/panel";
 import { announce } from "../backups/actions";
 import { StoredBackups } from "../backups/stored";
 

@@ -5,8 +5,8 @@ import { images } from "../../api/sources";
 import type { Vm } from "../../api/types";
 import { imageNames } from "../../lib/images";
 import type { VmForm } from "../../lib/vm-change";
-import { Check, TextArea, TextField } from "../../parts/field";
-import { Folded } from "../../parts/folded";
+import { Check, TextArea, TextField } from "../../parts/forms/field";
+import { Folded } from "../../parts/layout/folded";
 
 export interface BootFieldsProps {
   vm: Vm;

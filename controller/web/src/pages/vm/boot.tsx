@@ -11,13 +11,13 @@ import type { Vm, VmChange } from "../../api/types";
 import { isOff } from "../../api/vm-actions";
 import { BOOT_MODES, bootChangeOf, bootFormOf, bootOrders, NEXT_BOOTS, orderInWords } from "../../lib/boot";
 import { imageNames } from "../../lib/images";
-import { useAction } from "../../parts/action";
-import { Button } from "../../parts/button";
-import { FormDialog } from "../../parts/dialog";
-import { useEdit } from "../../parts/edit";
-import { Choice, TextField } from "../../parts/field";
-import { Facts, Panel } from "../../parts/panel";
-import { say } from "../../parts/toasts";
+import { useAction } from "../../parts/feedback/action";
+import { Button } from "../../parts/buttons/button";
+import { FormDialog } from "../../parts/dialogs/dialog";
+import { useEdit } from "../../parts/forms/edit";
+import { Choice, TextField } from "../../parts/forms/field";
+import { Facts, Panel } from "../../parts/layout/panel";
+import { say } from "../../parts/feedback/toasts";
 import { whyNoHotPlug } from "./hot-plug";
 
 interface DialogProps {

@@ -11,14 +11,14 @@ import type { Vm } from "../../api/types";
 import { at } from "../../lib/path";
 import { navigate } from "../../lib/router";
 import { isActive } from "../../lib/states";
-import { Button } from "../../parts/button";
-import { CopyFields, type CopyOptions } from "../../parts/copy-fields";
-import { Dialog, FormDialog } from "../../parts/dialog";
-import { DialogButton } from "../../parts/dialog-button";
-import { NameField } from "../../parts/field";
-import { Loaded } from "../../parts/loaded";
-import { CancelButton, OperationProgress, PROGRESS_MS } from "../../parts/operation";
-import { PoolField } from "../../parts/pool-field";
+import { Button } from "../../parts/buttons/button";
+import { CopyFields, type CopyOptions } from "../../parts/vms/copy-fields";
+import { Dialog, FormDialog } from "../../parts/dialogs/dialog";
+import { DialogButton } from "../../parts/dialogs/dialog-button";
+import { NameField } from "../../parts/forms/field";
+import { Loaded } from "../../parts/feedback/loaded";
+import { CancelButton, OperationProgress, PROGRESS_MS } from "../../parts/cluster/operation";
+import { PoolField } from "../../parts/storage/pool-field";
 
 interface Started {
   /** ID of the operation. */

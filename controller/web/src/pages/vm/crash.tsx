@@ -7,12 +7,12 @@ import { touch, useLive } from "../../api/live";
 import { forbidden } from "../../api/session";
 import { vmCrash } from "../../api/sources";
 import type { Vm } from "../../api/types";
-import { Button } from "../../parts/button";
-import { Dialog, FormDialog } from "../../parts/dialog";
-import { Loaded } from "../../parts/loaded";
-import { Notice } from "../../parts/notice";
-import { Ago } from "../../parts/time";
-import { say } from "../../parts/toasts";
+import { Button } from "../../parts/buttons/button";
+import { Dialog, FormDialog } from "../../parts/dialogs/dialog";
+import { Loaded } from "../../parts/feedback/loaded";
+import { Notice } from "../../parts/feedback/notice";
+import { Ago } from "../../parts/text/time";
+import { say } from "../../parts/feedback/toasts";
 
 export function CrashNotice({ vm }: { vm: Vm }) {
   const [isOpen, setOpen] = useState(false);

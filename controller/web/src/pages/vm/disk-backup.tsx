@@ -4,10 +4,10 @@ import { change } from "../../api/client";
 import { touch, useLive } from "../../api/live";
 import { forbidden } from "../../api/session";
 import { backupStores, volume as volumeSource } from "../../api/sources";
-import { useAction } from "../../parts/action";
-import { Button } from "../../parts/button";
-import { Confirm } from "../../parts/confirm";
-import { DialogButton } from "../../parts/dialog-button";
+import { useAction } from "../../parts/feedback/action";
+import { Button } from "../../parts/buttons/button";
+import { Confirm } from "../../parts/dialogs/confirm";
+import { DialogButton } from "../../parts/dialogs/dialog-button";
 
 /** Renders nothing while the cluster has no backup store. */
 export function DiskBackupButton({ volume }: { volume: string }) {

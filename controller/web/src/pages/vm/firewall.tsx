@@ -3,9 +3,9 @@ import { useLive } from "../../api/live";
 import { firewallStatus } from "../../api/sources";
 import type { FirewallStatus, Vm } from "../../api/types";
 import { at } from "../../lib/path";
-import { droppedPackets, Enforcement } from "../../parts/firewall-status";
-import { Loaded } from "../../parts/loaded";
-import { Facts, Panel } from "../../parts/panel";
+import { droppedPackets, Enforcement } from "../../parts/vms/firewall-status";
+import { Loaded } from "../../parts/feedback/loaded";
+import { Facts, Panel } from "../../parts/layout/panel";
 
 export function FirewallPanel({ vm }: { vm: Vm }) {
   const live = useLive(firewallStatus({ vm: vm.name }));

@@ -1,5 +1,5 @@
 import type { Vm } from "../../api/types";
-import { Panel } from "../../parts/panel";
+import { Panel } from "../../parts/layout/panel";
 
 export function ForwardsPanel({ vm }: { vm: Vm }) {
   return (

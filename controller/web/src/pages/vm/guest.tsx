@@ -2,7 +2,7 @@
 
 import type { Guest, Vm } from "../../api/types";
 import { bytes } from "../../lib/format";
-import { Facts, Panel } from "../../parts/panel";
+import { Facts, Panel } from "../../parts/layout/panel";
 
 const STATES: Record<Guest["agent"], string> = {
   connected: "connected",

@@ -5,12 +5,12 @@ import { currentVm } from "../../api/current";
 import { touch } from "../../api/live";
 import { forbidden } from "../../api/session";
 import type { IoLimits, Vm } from "../../api/types";
-import { FormDialog } from "../../parts/dialog";
-import { DialogButton } from "../../parts/dialog-button";
-import { byField, useEdit } from "../../parts/edit";
-import { TextField } from "../../parts/field";
-import { Panel } from "../../parts/panel";
-import { say } from "../../parts/toasts";
+import { FormDialog } from "../../parts/dialogs/dialog";
+import { DialogButton } from "../../parts/dialogs/dialog-button";
+import { byField, useEdit } from "../../parts/forms/edit";
+import { TextField } from "../../parts/forms/field";
+import { Panel } from "../../parts/layout/panel";
+import { say } from "../../parts/feedback/toasts";
 
 interface Row {
   kind: "disk" | "nic";

@@ -1,9 +1,9 @@
 import { useLive } from "../../api/live";
 import { migrationsOf } from "../../api/sources";
 import type { Vm } from "../../api/types";
-import { Loaded } from "../../parts/loaded";
-import { MigrationTable } from "../../parts/migration-table";
-import { Panel } from "../../parts/panel";
+import { Loaded } from "../../parts/feedback/loaded";
+import { MigrationTable } from "../../parts/vms/migration-table";
+import { Panel } from "../../parts/layout/panel";
 
 export function MigrationsPanel({ vm }: { vm: Vm }) {
   const live = useLive(migrationsOf(vm.name));

@@ -8,9 +8,9 @@ import { networks } from "../../api/sources";
 import type { Nic, Vm } from "../../api/types";
 import { edited } from "../../lib/edit";
 import { listed } from "../../lib/labels";
-import { FormDialog } from "../../parts/dialog";
-import { useEdit } from "../../parts/edit";
-import { Check, TextField } from "../../parts/field";
+import { FormDialog } from "../../parts/dialogs/dialog";
+import { useEdit } from "../../parts/forms/edit";
+import { Check, TextField } from "../../parts/forms/field";
 
 function valuesOf(nic: Nic) {
   return {

@@ -4,11 +4,11 @@ import { touch } from "../../api/live";
 import { forbidden } from "../../api/session";
 import type { Vm } from "../../api/types";
 import { counted } from "../../lib/format";
-import { FormDialog } from "../../parts/dialog";
-import { DialogButton } from "../../parts/dialog-button";
-import { byField, useEdit } from "../../parts/edit";
-import { TextArea } from "../../parts/field";
-import { Panel } from "../../parts/panel";
+import { FormDialog } from "../../parts/dialogs/dialog";
+import { DialogButton } from "../../parts/dialogs/dialog-button";
+import { byField, useEdit } from "../../parts/forms/edit";
+import { TextArea } from "../../parts/forms/field";
+import { Panel } from "../../parts/layout/panel";
 
 /** The cluster's limit. */
 const NOTE_BYTES_MAX = 2048;

@@ -4,11 +4,11 @@ import type { NewMigration, Vm } from "../../api/types";
 import { mib } from "../../lib/format";
 import { at } from "../../lib/path";
 import { navigate } from "../../lib/router";
-import { useAction } from "../../parts/action";
-import { Button } from "../../parts/button";
-import { Facts, Panel } from "../../parts/panel";
-import { Ago } from "../../parts/time";
-import { Name } from "../../parts/unbroken";
+import { useAction } from "../../parts/feedback/action";
+import { Button } from "../../parts/buttons/button";
+import { Facts, Panel } from "../../parts/layout/panel";
+import { Ago } from "../../parts/text/time";
+import { Name } from "../../parts/text/unbroken";
 
 /** The VM's current host, and when and why it was placed there. */
 export function NowPanel({ vm }: { vm: Vm }) {

@@ -1,7 +1,7 @@
 import { activeOperationsOn } from "../../api/sources";
 import type { Vm } from "../../api/types";
-import { OperationTable, useOperations } from "../../parts/operation";
-import { Panel } from "../../parts/panel";
+import { OperationTable, useOperations } from "../../parts/cluster/operation";
+import { Panel } from "../../parts/layout/panel";
 
 /** Renders nothing if the VM has no active operation. */
 export function OperationsPanel({ vm }: { vm: Vm }) {

@@ -3,10 +3,10 @@ import { placement } from "../../api/sources";
 import type { HostFit, Vm } from "../../api/types";
 import { counted } from "../../lib/format";
 import { at } from "../../lib/path";
-import { Loaded } from "../../parts/loaded";
-import { Panel } from "../../parts/panel";
-import { Status } from "../../parts/status";
-import { Name, unbroken } from "../../parts/unbroken";
+import { Loaded } from "../../parts/feedback/loaded";
+import { Panel } from "../../parts/layout/panel";
+import { Status } from "../../parts/feedback/status";
+import { Name, unbroken } from "../../parts/text/unbroken";
 
 /** The hosts that could run the VM, and why the others cannot. */
 export function PlacementPanel({ vm }: { vm: Vm }) {

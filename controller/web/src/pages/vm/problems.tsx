@@ -2,8 +2,8 @@ import { useLive } from "../../api/live";
 import { backupStatusOf, backupStores, firewallStatus, placement } from "../../api/sources";
 import type { Vm } from "../../api/types";
 import { tabProblems } from "../../lib/vm-problems";
-import { Notice } from "../../parts/notice";
-import { unbroken } from "../../parts/unbroken";
+import { Notice } from "../../parts/feedback/notice";
+import { unbroken } from "../../parts/text/unbroken";
 import { currentTab, tabAddress } from "./tabs";
 
 /** Links to the problems that the current tab does not show. Their own tabs report failed reads. */

@@ -4,8 +4,8 @@ import { forbidden } from "../../api/session";
 import type { Vm } from "../../api/types";
 import { at } from "../../lib/path";
 import { navigate } from "../../lib/router";
-import { DialogButton } from "../../parts/dialog-button";
-import { RenameDialog } from "../../parts/rename-dialog";
+import { DialogButton } from "../../parts/dialogs/dialog-button";
+import { RenameDialog } from "../../parts/dialogs/rename-dialog";
 
 const HINT = "The VM keeps its snapshots, disks and addresses";
 

@@ -6,11 +6,11 @@ import { touch } from "../../api/live";
 import { forbidden } from "../../api/session";
 import type { Vm } from "../../api/types";
 import { POWER_OFF_LOSES } from "../../api/vm-actions";
-import { Button } from "../../parts/button";
-import { FormDialog } from "../../parts/dialog";
-import { Check } from "../../parts/field";
-import { Notice } from "../../parts/notice";
-import { say } from "../../parts/toasts";
+import { Button } from "../../parts/buttons/button";
+import { FormDialog } from "../../parts/dialogs/dialog";
+import { Check } from "../../parts/forms/field";
+import { Notice } from "../../parts/feedback/notice";
+import { say } from "../../parts/feedback/toasts";
 
 /** Restart button. Stays enabled during a restart, so that the user can force one if the guest ignores the power button. */
 export function RestartButton({ vm }: { vm: Vm }) {

@@ -1,7 +1,7 @@
 import type { PlacementRule } from "../../api/types";
-import { Check, Choice, TextField } from "../../parts/field";
-import { LabelField } from "../../parts/labels-field";
-import { ListField, type ListFieldProps } from "../../parts/list-field";
+import { Check, Choice, TextField } from "../../parts/forms/field";
+import { LabelField } from "../../parts/forms/labels-field";
+import { ListField, type ListFieldProps } from "../../parts/forms/list-field";
 
 const KINDS = [
   ["together", "together with a group"],

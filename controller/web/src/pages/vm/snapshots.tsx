@@ -10,18 +10,18 @@ import { bytes, micros, percent } from "../../lib/format";
 import { at } from "../../lib/path";
 import { navigate } from "../../lib/router";
 import type { Tone } from "../../lib/states";
-import { Button } from "../../parts/button";
-import { Confirm } from "../../parts/confirm";
-import { CopyFields, type CopyOptions } from "../../parts/copy-fields";
-import { FormDialog } from "../../parts/dialog";
-import { Check, Choice, TextField } from "../../parts/field";
-import { LiveTable } from "../../parts/live-table";
-import { Panel } from "../../parts/panel";
-import { PoolField } from "../../parts/pool-field";
-import { Status } from "../../parts/status";
-import { Ago } from "../../parts/time";
-import { say } from "../../parts/toasts";
-import { unbroken } from "../../parts/unbroken";
+import { Button } from "../../parts/buttons/button";
+import { Confirm } from "../../parts/dialogs/confirm";
+import { CopyFields, type CopyOptions } from "../../parts/vms/copy-fields";
+import { FormDialog } from "../../parts/dialogs/dialog";
+import { Check, Choice, TextField } from "../../parts/forms/field";
+import { LiveTable } from "../../parts/tables/live-table";
+import { Panel } from "../../parts/layout/panel";
+import { PoolField } from "../../parts/storage/pool-field";
+import { Status } from "../../parts/feedback/status";
+import { Ago } from "../../parts/text/time";
+import { say } from "../../parts/feedback/toasts";
+import { unbroken } from "../../parts/text/unbroken";
 
 const FREEZE_POLICIES: [FreezePolicy, string][] = [
   ["auto", "If possible"],

@@ -3,9 +3,9 @@
 import type { Vm } from "../../api/types";
 import { at } from "../../lib/path";
 import { impairment } from "../../lib/states";
-import { ButtonLink } from "../../parts/button-link";
-import { Because, Notice } from "../../parts/notice";
-import { Ago } from "../../parts/time";
+import { ButtonLink } from "../../parts/buttons/button-link";
+import { Because, Notice } from "../../parts/feedback/notice";
+import { Ago } from "../../parts/text/time";
 
 export function Standing({ vm }: { vm: Vm }) {
   const { placement, migration } = vm;

@@ -1,6 +1,6 @@
 // The tabs of a VM's page. The tab is a query parameter, so that changing it keeps the page and the keyboard focus.
 
-import "../../parts/tabs.css";
+import "../../parts/layout/tabs.css";
 
 import type { JSX } from "preact";
 
@@ -8,7 +8,7 @@ import { vmLoad } from "../../api/load";
 import type { Vm } from "../../api/types";
 import { at, withQuery } from "../../lib/path";
 import { query } from "../../lib/router";
-import { LoadCharts } from "../../parts/load-charts";
+import { LoadCharts } from "../../parts/load/load-charts";
 import { BackupsPanel } from "./backups";
 import { BootPanel } from "./boot";
 import { DisksPanel } from "./disks";

@@ -7,8 +7,8 @@ import type { Vm } from "../../api/types";
 import { remove, shutdown, start, stop, type VmAction } from "../../api/vm-actions";
 import { counted } from "../../lib/format";
 import { type Selection, stillListed } from "../../lib/selection";
-import { useAction } from "../../parts/action";
-import { Button } from "../../parts/button";
+import { useAction } from "../../parts/feedback/action";
+import { Button } from "../../parts/buttons/button";
 import type { Filters } from "./filters";
 
 /** The selected VMs, by name. */

@@ -7,9 +7,9 @@ import { hosts } from "../../api/sources";
 import type { VmState } from "../../api/types";
 import { query, setQuery } from "../../lib/router";
 import { VM_STATES } from "../../lib/states";
-import { Button } from "../../parts/button";
-import { useKnownLabels } from "../../parts/labels-field";
-import { QueryField } from "../../parts/query-field";
+import { Button } from "../../parts/buttons/button";
+import { useKnownLabels } from "../../parts/forms/labels-field";
+import { QueryField } from "../../parts/forms/query-field";
 
 export interface Filters {
   search: string;

@@ -1,0 +1,90 @@
+// A modal dialog. The browser keeps the focus inside, closes it with Escape, and returns the focus.
+
+import "./dialog.css";
+
+import type { ComponentChildren } from "preact";
+import { useEffect, useId, useRef } from "preact/hooks";
+
+import { useAction } from "../feedback/action";
+import { Button } from "../buttons/button";
+import { Problem } from "../feedback/notice";
+import { useSubmission } from "./submission";
+import { unbroken } from "../text/unbroken";
+
+export interface DialogProps {
+  title: string;
+  onClose: () => void;
+  children: ComponentChildren;
+}
+
+/** While `busy`, Escape does not close the dialog, because that would cancel an upload. */
+export function Dialog({ title, onClose, children, busy = false }: DialogProps & { busy?: boolean }) {
+  const box = useRef<HTMLDialogElement>(null);
+  const id = useId();
+  useEffect(() => {
+    const opener = document.activeElement;
+    box.current?.showModal();
+    return () => {
+      if (opener instanceof HTMLElement) opener.focus();
+    };
+  }, []);
+  return (
+    <dialog
+      ref={box}
+      class="dialog"
+      aria-labelledby={id}
+      onClose={onClose}
+      onCancel={(event) => busy && event.preventDefault()}
+    >
+      <div class="content">
+        <h2 id={id}>{unbroken(title)}</h2>
+        {children}
+      </div>
+    </dialog>
+  );
+}
+
+export interface FormDialogProps extends DialogProps {
+  /** The verb on the button. */
+  submit: string;
+  /** The text of the button that closes the dialog. */
+  dismiss?: string;
+  /** Whether the action is destructive. */
+  danger?: boolean;
+  /** Why the submit button is disabled. */
+  why?: string | null;
+  /** Performs the action. The dialog closes on success and shows the error on failure. Closing it cancels the action. */
+  onSubmit: () => Promise<unknown>;
+}
+
+export function FormDialog({
+  title,
+  onClose,
+  children,
+  submit,
+  dismiss = "Cancel",
+  danger = false,
+  why,
+  onSubmit,
+}: FormDialogProps) {
+  const action = useAction({ quiet: true });
+  const { run, close } = useSubmission(submit, onClose);
+  const send = async (event: SubmitEvent) => {
+    event.preventDefault();
+    if (!why && (await action.run(() => run(() => onSubmit())))) onClose();
+  };
+  return (
+    <Dialog title={title} onClose={close} busy={action.busy}>
+      <form class="bare" onSubmit={send}>
+        {children}
+        {action.error && <Problem error={action.error} />}
+        <footer>
+          <Button onClick={close}>{dismiss}</Button>
+          <Button type="submit" look={danger ? "main danger" : "main"} busy={action.busy} why={why}>
+            {submit}
+          </Button>
+        </footer>
+      </form>
+    </Dialog>
+  );
+}

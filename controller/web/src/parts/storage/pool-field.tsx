@@ -1,0 +1,48 @@
+import { useEffect } from "preact/hooks";
+
+import { useLive } from "../../api/live";
+import { seesCluster } from "../../api/session";
+import { choices, pools } from "../../api/sources";
+import type { Pool } from "../../api/types";
+import { bytes } from "../../lib/format";
+import { Choice, TextField } from "../forms/field";
+
+export function poolOption({ name, shared, free_bytes }: Pool): [string, string] {
+  const free = free_bytes === null ? "" : `, ${bytes(free_bytes)} free`;
+  return [name, `${name} (${shared ? "shared" : "local"}${free})`];
+}
+
+interface PoolFieldProps {
+  value: string;
+  onValue: (pool: string) => void;
+}
+
+/** The pool of a new volume; empty if the cluster chooses. */
+export function PoolField(props: PoolFieldProps) {
+  const all = useLive(seesCluster() ? pools : null).value ?? [];
+  if (!seesCluster()) return <TeamPoolField {...props} />;
+  return <Choice label="Pool" {...props} options={[["", "automatic"], ...all.map(poolOption)]} />;
+}
+
+function TeamPoolField({ value, onValue }: PoolFieldProps) {
+  const { value: known, error } = useLive(choices);
+  const needed = known?.needs_pool ? known.pools[0] : undefined;
+  useEffect(() => {
+    if (needed !== undefined && value === "") onValue(needed);
+  }, [needed, value, onValue]);
+  // Older controllers do not list the names.
+  if (!known && error) {
+    return (
+      <TextField label="Pool" hint="Leave empty to let the cluster choose" value={value} onValue={onValue} />
+    );
+  }
+  const options = (known?.pools ?? []).map((name) => [name, name] as const);
+  return (
+    <Choice
+      label="Pool"
+      value={value}
+      onValue={onValue}
+      options={needed === undefined ? [["", "automatic"], ...options] : options}
+    />
+  );
+}

@@ -1,0 +1,109 @@
+// Runs an action on many VMs and shows the result for each VM.
+
+import "./bulk.css";
+
+import { useMemo, useState } from "preact/hooks";
+
+import { errorOf } from "../../api/errors";
+import type { Vm } from "../../api/types";
+import type { VmAction } from "../../api/vm-actions";
+import { forEach, type Result } from "../../lib/each";
+import { count, counted } from "../../lib/format";
+import { Button } from "../buttons/button";
+import { Dialog } from "../dialogs/dialog";
+import { Because, Notice } from "../feedback/notice";
+import { Status } from "../feedback/status";
+import { MAY_HAVE_HAPPENED, useSubmission } from "../dialogs/submission";
+
+/** Concurrent requests: enough for thousands of VMs per minute, with little load on the cluster. */
+const PARALLEL = 4;
+/** Maximum result lines, to keep rendering fast. A summary above them has the totals. */
+const LINES_MAX = 300;
+const NAMED_MAX = 12;
+
+export interface BulkProps {
+  action: VmAction;
+  /** The selection. It may shrink until the user confirms. */
+  vms: readonly Vm[];
+  onClose: () => void;
+}
+
+function isUnanswered(error: unknown): boolean {
+  return error !== null && ["cancelled", "unreachable"].includes(errorOf(error).code);
+}
+
+export function BulkDialog({ action, vms: selected, onClose }: BulkProps) {
+  const [confirmed, setConfirmed] = useState<readonly Vm[] | null>(null);
+  const [results, setResults] = useState<Result<Vm>[]>([]);
+  const [isRunning, setRunning] = useState(false);
+  const outcomes = useMemo(() => new Map<Vm, string>(), []);
+  const vms = confirmed ?? selected;
+  const title = `${action.verb} ${vms.length === 1 ? (vms[0]?.name ?? "") : counted(vms.length, "VM")}`;
+  const { run: submit, cancel, close } = useSubmission(title, onClose);
+  const run = async () => {
+    setConfirmed(vms);
+    setRunning(true);
+    await submit((signal) =>
+      forEach(
+        vms,
+        PARALLEL,
+        async (vm) => outcomes.set(vm, await action.run(vm)),
+        (result) => setResults((all) => [...all, result]),
+        signal,
+      ),
+    );
+    setRunning(false);
+  };
+  if (confirmed === null) {
+    const others = vms.length - NAMED_MAX;
+    return (
+      <Dialog title={`${title}?`} onClose={close}>
+        <p class="wrap">
+          {vms
+            .slice(0, NAMED_MAX)
+            .map(({ name }) => name)
+            .join(", ")}
+          {others > 0 && ` and ${count(others)} more`}
+        </p>
+        {action.loses && <Notice tone="warn">{action.loses}</Notice>}
+        <footer>
+          <Button onClick={close}>Cancel</Button>
+          <Button
+            look={action.loses ? "main danger" : "main"}
+            why={vms.length === 0 ? "The selected VMs have left the list" : null}
+            onClick={run}
+          >
+            {title}
+          </Button>
+        </footer>
+      </Dialog>
+    );
+  }
+  const failed = results.filter(({ error }) => error !== null);
+  const unanswered = failed.filter(({ error }) => isUnanswered(error)).length;
+  const succeeded = results.filter(({ error }) => error === null);
+  return (
+    <Dialog title={title} onClose={close} busy={isRunning}>
+      <p role="status">
+        {isRunning ? `${count(results.length)} of ${count(vms.length)} requested. ` : ""}
+        {count(succeeded.length)} accepted, {count(failed.length - unanswered)} refused
+        {unanswered > 0 && `, ${count(unanswered)} unanswered`}
+        {!isRunning && results.length < vms.length && `, ${count(vms.length - results.length)} skipped`}
+      </p>
+      <ul class="results">
+        {[...failed, ...succeeded].slice(0, LINES_MAX).map(({ item, error }) => (
+          <li key={item.name} class="wrap">
+            <Status tone={error === null ? "good" : "bad"}>{null}</Status>
+            <div>
+              {item.name} {error === null ? outcomes.get(item) : <Because reason={errorOf(error)} />}
+              {isUnanswered(error) && <div class="small">{MAY_HAVE_HAPPENED}</div>}
+            </div>
+          </li>
+        ))}
+      </ul>
+      <footer>
+        {isRunning ? <Button onClick={cancel}>Skip the rest</Button> : <Button onClick={close}>Close</Button>}
+      </footer>
+    </Dialog>
+  );
+}
