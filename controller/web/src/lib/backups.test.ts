@@ -44,6 +44,5 @@ test("a new recovery key is random, and is read from its file", () => {
   expect(parseRecoveryKey(`\uFEFF${key.toUpperCase()}\r\n`)).toBe(key);
   const typed = `# added 2026\n${key.replace(/.{8}/g, "$& ")}\n`;
   expect(parseRecoveryKey(typed)).toBe(key);
-  expect(parseRecoveryKey(Buffer.from(`\uFEFF${typed}`, "utf16le").toString())).toBe(key);
   expect(parseRecoveryKey(key.slice(1))).toBeNull();
 });

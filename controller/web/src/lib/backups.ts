@@ -76,11 +76,8 @@ export function newRecoveryKey(): string {
   return Array.from(bytes, (byte) => byte.toString(16).padStart(2, "0")).join("");
 }
 
-/** The key in the text of a key file, which may have groups, comments, or UTF-16 read as UTF-8; null if it has none. */
+/** The key in the text of a key file, which may have groups and comments; null if it has none. */
 export function parseRecoveryKey(text: string): string | null {
-  const key = text
-    .replaceAll("\0", "")
-    .replace(/#.*|[\s\uFFFD:-]/g, "")
-    .toLowerCase();
+  const key = text.replace(/#.*|[\s:-]/g, "").toLowerCase();
   return /^[\da-f]{64}$/.test(key) ? key : null;
 }

@@ -124,7 +124,7 @@ test("an existing store is added read-only, and a store is checked from every ho
   await page.getByLabel("Name", { exact: true }).fill("old");
   await page.getByLabel("Address").fill("/mnt/old");
   await page.getByLabel("Recovery key").selectOption("file");
-  const buffer = Buffer.from("5".repeat(64));
+  const buffer = Buffer.from(`\uFEFF${"5".repeat(64)}\r\n`, "utf16le");
   await page.getByLabel("Key file").setInputFiles({ name: "old.key", mimeType: "text/plain", buffer });
   await page.getByText("Protection and limits").click();
   await page.getByLabel("Read-only").check();

@@ -9,6 +9,7 @@ import { touch } from "../../api/live";
 import type { BackupStore } from "../../api/types";
 import { newRecoveryKey, parseRecoveryKey } from "../../lib/backups";
 import { download } from "../../lib/download";
+import { readText } from "../../lib/text-file";
 import { Button } from "../../parts/buttons/button";
 import { FormDialog } from "../../parts/dialogs/dialog";
 import { byField, useEdit } from "../../parts/forms/edit";
@@ -18,7 +19,7 @@ import { Notice } from "../../parts/feedback/notice";
 import { sayError } from "../../parts/feedback/toasts";
 
 async function keyIn(file: File | null): Promise<string> {
-  const key = parseRecoveryKey((await file?.slice(0, 1024).text()) ?? "");
+  const key = file && parseRecoveryKey(await readText(file.slice(0, 1024)));
   if (key) return key;
   throw new ApiError("The file is not a recovery key, expected 64 hexadecimal digits", "invalid_argument");
 }
