@@ -1,4 +1,4 @@
-//! Switches lost hosts off and on again through their BMC, as `apply/bmc` in `drover_state` decides.
+//! Switches lost hosts off and on again through their BMC, as `apply/hosts/bmc` in `drover_state` decides.
 //!
 //! Only the leader switches power. A new leader restarts the power orders that are pending in the state.
 //!

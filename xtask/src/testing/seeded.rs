@@ -42,7 +42,7 @@ const CAUGHT_BY: [Seeded; 10] = [
     },
     Seeded {
         bug: "no-epoch-check",
-        test: "drover-state::state migration::a_commit_for_a_stale_epoch_is_refused",
+        test: "drover-state::state migrations::phases::a_commit_for_a_stale_epoch_is_refused",
         rule: &["a commit for a stale epoch was accepted"],
     },
     Seeded {

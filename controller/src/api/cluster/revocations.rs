@@ -1,4 +1,4 @@
-//! Revokes certificates. `apply/revocations` in `drover_state` decides whether that would lock anybody out.
+//! Revokes certificates. `apply/access/revocations` in `drover_state` decides whether that would lock anybody out.
 
 use std::time::Duration;
 

@@ -15,6 +15,7 @@ mod lists;
 mod permissions;
 mod principal;
 mod publications;
+pub(crate) mod quotas;
 mod saved_volumes;
 mod scope;
 mod secrets;

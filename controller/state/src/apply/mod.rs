@@ -1,114 +1,34 @@
 //! The one function that changes the state.
 //!
 //! Every command is checked completely before it changes anything. A refused one changes nothing, except that its
-//! response is stored if the request has an id, and that the audit log gets a record if a user asked for it. Handlers by
-//! subject: `hosts`, `bmc`, `bmc_checks`, `clock`, `controllers`, `policy`, `drains`, `leases`, `grace_period`,
-//! `quarantine`, `vms`, `restarts`, `crashes`, `changes`, `boot`, `availability`, `devices`, `memory`, `volumes`, `volume_moves`, `networks`,
-//! `snapshots`, `restores`, `migrations`, `recovery`, `adoption`, `pools`, `pool_reports`, `conflicts`, `vm_uuids`, `access`, `join_tokens`,
-//! `autostart`, `cluster_shutdown`, `failed_starts`, `settings`, `revocations`, `operations`, `renames`,
-//! `volume_adoption`, `trash`, `witnesses`, `firewall`, `backups`, `ceph`, `notify_targets`, `silences`; `authorization` checks the caller,
-//! `quotas` rolls back a command that exceeds a quota, `side_effects` records what else a command has changed,
-//! and `audit` writes the audit log.
+//! response is stored if the request has an id, and that the audit log gets a record if a user asked for it.
+//!
+//! Each folder has the handlers of one subject, as methods of [`Tx`]. A method is `pub(crate)` only if it handles a command
+//! or another subject calls it, and `pub(super)` if only its own subject does. Around each handler, `access` checks the
+//! caller and the quotas and writes the audit log, and `side_effects` records what else the command has changed.
 
 mod access;
-mod adoption;
-mod audit;
-mod authorization;
-mod autostart;
-mod availability;
 mod backups;
-mod bmc;
-mod bmc_checks;
-mod bmc_identity;
-mod boot;
 mod ceph;
-mod changes;
-mod clock;
-mod cluster_shutdown;
-mod conflicts;
-mod controllers;
-mod copy_options;
-mod crashes;
-mod departures;
-mod devices;
-mod disk_snapshots;
-mod drain_data;
-mod drains;
-mod dropped_pools;
-mod failed_restores;
-mod failed_starts;
-mod failover_events;
-mod firewall;
-mod firewall_adoption;
-mod former_nics;
-mod forwards;
-mod gateways;
-mod grace_period;
-mod growth;
-mod host_bridges;
-mod host_removal;
+mod cluster;
 mod hosts;
-mod join_tokens;
-mod kept_data;
-mod kept_volumes;
-mod last_admin;
-mod leases;
-mod links;
-mod lost_volumes;
-mod memory;
 mod migrations;
-mod move_groups;
 mod networks;
-mod nics;
 mod notifications;
-mod notify_targets;
 mod operations;
-mod outages;
-mod own_copies;
-mod own_host;
-mod policy;
-mod pool_reports;
-mod pool_space;
-mod pools;
-mod protection;
-mod publications;
-mod publications_in_use;
-mod quarantine;
-mod quotas;
 mod recovery;
-mod removals;
-mod renames;
-mod reported_terms;
-mod restarts;
-mod restore_specs;
-mod restores;
-mod revocations;
-mod saved_volumes;
-mod settings;
 mod side_effects;
-mod silences;
-mod snapshot_moves;
-mod snapshots;
-mod stray_runs;
-mod templates;
+mod storage;
 mod trash;
-mod unreachable;
-mod unresponsive;
-mod vm_moves;
-mod vm_uuids;
 mod vms;
-mod volume_adoption;
-mod volume_moves;
-mod volumes;
-mod witnesses;
 
-pub use availability::{is_disk_locked, is_permanent, may_restart, needs_failover};
-pub use bmc::{PowerChange, PowerOrder, power_orders};
-pub use bmc_checks::{BmcAccess, bmc_access};
-pub use bmc_identity::{changed_bmc_system, check_bmc_identity};
-pub use changes::with_field_of_request;
-pub use devices::has_disk_problem;
+pub use hosts::bmc::{PowerChange, PowerOrder, power_orders};
+pub use hosts::bmc_checks::{BmcAccess, bmc_access};
+pub use hosts::bmc_identity::{changed_bmc_system, check_bmc_identity};
 pub use side_effects::drain_side_effects;
+pub use vms::availability::{is_disk_locked, is_permanent, may_restart, needs_failover};
+pub use vms::changes::with_field_of_request;
+pub use vms::devices::has_disk_problem;
 
 use drover_proto::text::{Messages, Text};
 use drover_proto::v1::command::Kind;
@@ -118,6 +38,7 @@ use drover_proto::v1::{
 use drover_proto::{ApiError, Code};
 use prost::Message;
 
+use self::vms::{own_host, protection};
 use crate::access::Principal;
 use crate::desired::touched::{Topic, touched};
 use crate::fields::{self, check_size};

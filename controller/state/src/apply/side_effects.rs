@@ -29,12 +29,12 @@ const STEPS_WITH_EFFECTS_MAX: usize = 4;
 
 impl Tx<'_> {
     /// A copy of the state for a later comparison, if one `is_wanted` and the feature level allows it.
-    pub(super) fn state_before(&self, is_wanted: bool) -> Option<State> {
+    pub(crate) fn state_before(&self, is_wanted: bool) -> Option<State> {
         (is_wanted && self.state.feature_level >= SIDE_EFFECTS).then(|| self.state.clone())
     }
 
     /// The effects of the changes since `before`.
-    pub(super) fn side_effects_since(&self, before: &State, command: Option<&Kind>) -> Vec<SideEffect> {
+    pub(crate) fn side_effects_since(&self, before: &State, command: Option<&Kind>) -> Vec<SideEffect> {
         side_effects(Change {
             before,
             after: &*self.state,
@@ -43,7 +43,7 @@ impl Tx<'_> {
     }
 
     /// Adds the effects of a user's accepted command to its response, and to its operation or drain.
-    pub(super) fn note_user_effects(
+    pub(crate) fn note_user_effects(
         &mut self,
         before: &State,
         command: &Command,
@@ -73,7 +73,7 @@ impl Tx<'_> {
     }
 
     /// Adds the effects of a report to the operations among `numbers` that are waiting for a step.
-    pub(super) fn note_report_effects(&mut self, before: &State, mut numbers: Vec<u64>) {
+    pub(crate) fn note_report_effects(&mut self, before: &State, mut numbers: Vec<u64>) {
         numbers.retain(|number| self.state.operations.get(number).is_some_and(awaits_report));
         if numbers.is_empty() {
             return;
@@ -87,7 +87,7 @@ impl Tx<'_> {
     }
 
     /// Records in the host's drain that it shuts a VM down.
-    pub(super) fn note_drain_stop(&mut self, host: &str, vm: &str) {
+    pub(crate) fn note_drain_stop(&mut self, host: &str, vm: &str) {
         if self.state.feature_level >= SIDE_EFFECTS {
             self.add_to_drain(host, stops(vec![format!("vm/{vm}")]));
         }
@@ -106,7 +106,7 @@ impl Tx<'_> {
 }
 
 /// Whether the command may commit or end a step. Reports of runs and migrations do that without any side effect.
-pub(super) fn is_step_report(kind: Option<&Kind>) -> bool {
+pub(crate) fn is_step_report(kind: Option<&Kind>) -> bool {
     matches!(
         kind,
         Some(
@@ -128,7 +128,7 @@ fn awaits_report(operation: &StoredOperation) -> bool {
 }
 
 /// Adds effects to the latest step that has begun.
-pub(super) fn add_to_current_step(operation: &mut StoredOperation, effects: Vec<SideEffect>) {
+pub(crate) fn add_to_current_step(operation: &mut StoredOperation, effects: Vec<SideEffect>) {
     let steps = &mut operation.steps;
     let with_effects = steps.iter().filter(|step| !step.side_effects.is_empty()).count();
     let step = steps
@@ -143,7 +143,7 @@ pub(super) fn add_to_current_step(operation: &mut StoredOperation, effects: Vec<
 }
 
 /// Removes the effects of the steps that a failed or cancelled operation has rolled back.
-pub(super) fn forget_undone_effects(operation: &mut StoredOperation) {
+pub(crate) fn forget_undone_effects(operation: &mut StoredOperation) {
     let has_failed = operation.reason.is_some();
     for step in operation.steps.iter_mut().filter(|_| has_failed) {
         let is_undone = step.state() == StepState::Undone || !step.kept;

@@ -1,4 +1,4 @@
-//! Effects of unreachable hosts on VMs and operations. `apply::unreachable` handles the log entries.
+//! Effects of unreachable hosts on VMs and operations. `apply::hosts::unreachable` handles the log entries.
 
 use drover_proto::ApiError;
 use drover_proto::v1::{Host, KeeperTerms, MigrationPhase, Reason, Vm};

@@ -1,5 +1,5 @@
 //! A migrating VM gets its own copy of a read-only local volume that other VMs need in its current pool. The log
-//! entries are in `apply::own_copies`.
+//! entries are in `apply::migrations::own_copies`.
 //!
 //! The copy is a new volume. Only the target's desired state names it before the commit, so both agents see an ordinary
 //! moving disk.

@@ -9,6 +9,9 @@
 //!
 //! See docs/internals/notifications.md.
 
+pub(crate) mod silences;
+pub(crate) mod targets;
+
 use drover_proto::v1::{
     AnnouncedItem, NoticeDelivery, NoticeItem, NotifyFailure, RecordDelivery, Severity, StoredNotices,
 };

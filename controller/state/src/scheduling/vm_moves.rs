@@ -1,4 +1,4 @@
-//! Chooses the target host for the volumes of a stopped VM. `apply::vm_moves` handles the log entries.
+//! Chooses the target host for the volumes of a stopped VM. `apply::storage::vm_moves` handles the log entries.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;

@@ -1,5 +1,5 @@
 //! Snapshots without memory: which host copies the disks of a stopped VM, and which one restores them. The log entries
-//! are in `apply::disk_snapshots`.
+//! are in `apply::storage::disk_snapshots`.
 //!
 //! A stopped VM's volumes are not locked. Every change of their data is preceded by a log entry that changes their
 //! records, and that entry makes the snapshot fail.

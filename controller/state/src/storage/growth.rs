@@ -1,5 +1,5 @@
 //! Pool size limits, and the choice of the host that tests a volume's new size. Derived from the state alone;
-//! `apply::growth` handles the log entries.
+//! `apply::storage::growth` handles the log entries.
 
 use std::collections::BTreeMap;
 

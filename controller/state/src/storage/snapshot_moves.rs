@@ -1,5 +1,5 @@
 //! Decides which snapshots may move to another pool, and to which pool a restore must first move its snapshot. The log
-//! entries are in `apply::snapshot_moves`.
+//! entries are in `apply::storage::snapshot_moves`.
 
 use drover_proto::v1::{Host, Snapshot, SnapshotPhase, SnapshotTransfer, Transfer, TransferDisk, Vm, Volume};
 use drover_proto::{ApiError, Code, text};

@@ -1,5 +1,5 @@
 //! Decides which volumes may move to another pool, and which host copies them. Derived from the state alone; the log
-//! entries are in `apply::volume_moves`. For volumes of running VMs see also `moving_disks`.
+//! entries are in `apply::storage::volume_moves`. For volumes of running VMs see also `moving_disks`.
 
 use drover_proto::text::Text;
 use drover_proto::v1::{Host, MoveGroup, Snapshot, Transfer, Vm, VmState, Volume};

@@ -1,4 +1,4 @@
-//! Validates a VM's boot options, and the host requirements of its firmware and CD. `apply::boot` changes the state.
+//! Validates a VM's boot options, and the host requirements of its firmware and CD. `apply::vms::boot` changes the state.
 
 use drover_proto::boot::{DEFAULT_ORDER, ISO_KIND, check_supported, check_uefi_addresses, check_uefi_memory};
 use drover_proto::text::with_space_figures;

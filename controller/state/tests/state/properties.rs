@@ -4,8 +4,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use crate::common::*;
-use crate::operations::{begin_operation, cancel, clone_vm};
-use crate::unreachable::{HEARD, MISSING, fence, note_unreachable};
+use crate::hosts::unreachable::{HEARD, MISSING, fence, note_unreachable};
+use crate::operations::steps::{begin_operation, cancel, clone_vm};
 use drover_proto::Code;
 use drover_proto::v1::command::Kind;
 use drover_proto::v1::{

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use crate::common::*;
-use crate::recovery::{formed, formed_at_level};
+use crate::recovery::restore::{formed, formed_at_level};
 use drover_proto::Code;
 use drover_proto::v1::command::Kind;
 use drover_proto::v1::{

@@ -5,10 +5,10 @@ use drover_proto::v1::{Command, HostSpec, MigrationPhase, RaiseFeatureLevel, VmS
 use drover_state::levels::FEATURE_LEVEL;
 use drover_state::{Effect, HostView, Topic, apply, desired, grants, into_result, rows_visited};
 
-use crate::backup_support::{backed_up, with_vm};
+use crate::backups::support::{backed_up, with_vm};
 use crate::common::*;
-use crate::conflict_samples::message;
-use crate::firewall::{create_policy, set_tier, tier_policy};
+use crate::networks::firewall::{create_policy, set_tier, tier_policy};
+use crate::operations::conflict_samples::message;
 
 /// Hosts `h0`, `h1`, … with two VMs each, which have a volume and a NIC. Five hosts share a network.
 fn cluster(hosts: u32) -> Cluster {

@@ -14,10 +14,10 @@ use drover_proto::{ApiError, Code, LOCAL_ADDR};
 use drover_state::start_queue::{self, Situation};
 use drover_state::{HostView, broken_references, drain_phase, drain_steps, epoch_of, host_of};
 
-use crate::ceph_pools;
+use crate::ceph;
 use crate::common::*;
-use crate::recovery::formed;
-use crate::volume_moves::copied;
+use crate::recovery::restore::formed;
+use crate::storage::volume_moves::copied;
 
 pub const HOSTS: [&str; 3] = ["host1", "host2", "host3"];
 pub const BYTES: u64 = 8 << 20;
@@ -116,7 +116,7 @@ impl World {
     pub fn new(pools: Pools, seed: u64) -> Self {
         let mut c = formed("prod", 1_000);
         if pools == Pools::Ceph {
-            c.ok(ceph_pools::add(|_| {}));
+            c.ok(ceph::pools::add(|_| {}));
         }
         for host in HOSTS {
             let mut spec = host_with_firmware(host);

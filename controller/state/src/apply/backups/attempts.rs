@@ -150,7 +150,7 @@ impl Tx<'_> {
         self.state.backups.tasks.insert(task.number, task);
     }
 
-    pub(in crate::apply) fn start_backup_task(&mut self, start: &StartBackupTask) -> Applied {
+    pub(crate) fn start_backup_task(&mut self, start: &StartBackupTask) -> Applied {
         let Some(mut task) = self
             .state
             .backups
@@ -342,7 +342,7 @@ impl Tx<'_> {
     /// Cancels the backups of VM `uuid` that users requested before the operation `restore` replaced its disks. They
     /// would save the restored data as the latest. A scheduled backup stays, because its policy still needs one. Returns the
     /// notes for that operation.
-    pub(in crate::apply) fn cancel_earlier_backups(&mut self, uuid: &str, restore: u64) -> Vec<Reason> {
+    pub(crate) fn cancel_earlier_backups(&mut self, uuid: &str, restore: u64) -> Vec<Reason> {
         if self.state.feature_level < KEPT_DATA {
             return Vec::new();
         }
@@ -376,7 +376,7 @@ impl Tx<'_> {
     }
 
     /// Ends the attempts and tasks that this command has made invalid. Returns whether there were any.
-    pub(in crate::apply) fn update_backup_tasks(&mut self) -> bool {
+    pub(crate) fn update_backup_tasks(&mut self) -> bool {
         if self.state.backups.stores.is_empty() {
             return false;
         }
@@ -462,7 +462,7 @@ impl Tx<'_> {
         }
     }
 
-    pub(in crate::apply) fn end_backup_task(&mut self, end: &EndBackupTask) -> Applied {
+    pub(crate) fn end_backup_task(&mut self, end: &EndBackupTask) -> Applied {
         let Some(mut task) = self.state.backups.tasks.remove(&end.task) else {
             return Ok(CommandResponse::default());
         };
@@ -486,7 +486,7 @@ impl Tx<'_> {
     }
 
     /// Drops the backup tasks after a cluster restore. Their data is kept, because it may have been committed since.
-    pub(in crate::apply) fn end_restored_backup_tasks(&mut self) {
+    pub(crate) fn end_restored_backup_tasks(&mut self) {
         self.distrust_backup_records();
         for task in self.state.backups.tasks.values().cloned().collect::<Vec<_>>() {
             if task.prunes && !task.host.is_empty() {

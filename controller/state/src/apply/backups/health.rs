@@ -251,7 +251,7 @@ impl Tx<'_> {
         self.event(kind, format!("backup-store/{name}"), message);
     }
 
-    pub(in crate::apply) fn note_backup_store(&mut self, note: &NoteBackupStore) -> Applied {
+    pub(crate) fn note_backup_store(&mut self, note: &NoteBackupStore) -> Applied {
         let store = note.store.as_str();
         if self.state.backups.store(store).is_none() {
             return Ok(CommandResponse::default());
@@ -283,10 +283,7 @@ impl Tx<'_> {
         Ok(applied())
     }
 
-    pub(in crate::apply) fn announce_backup_problems(
-        &mut self,
-        announce: &AnnounceBackupProblems,
-    ) -> Applied {
+    pub(crate) fn announce_backup_problems(&mut self, announce: &AnnounceBackupProblems) -> Applied {
         let (uuid, store) = (announce.uuid.as_str(), announce.store.as_str());
         let unchanged = || ApiError::new(Code::Changed, "no problem of these backups has begun or ended");
         let vm = self.state.vm_with_uuid(uuid);

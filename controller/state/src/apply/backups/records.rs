@@ -81,7 +81,7 @@ impl Tx<'_> {
     }
 
     /// Notes the VMs that wait for a policy's first backup. A clock step can move their creation behind the policy's run.
-    pub(in crate::apply) fn keep_first_backups_due(&mut self) {
+    pub(crate) fn keep_first_backups_due(&mut self) {
         if self.state.feature_level < BACKUP_HEALTH {
             return;
         }
@@ -139,7 +139,7 @@ impl Tx<'_> {
         }
     }
 
-    pub(in crate::apply) fn change_records_of(&mut self, uuid: &str, change: impl Fn(&mut BackupRecord)) {
+    pub(crate) fn change_records_of(&mut self, uuid: &str, change: impl Fn(&mut BackupRecord)) {
         let records = self.state.backups.records_of(uuid);
         let stores: Vec<String> = records.iter().map(|record| record.store.clone()).collect();
         for store in stores {
@@ -150,7 +150,7 @@ impl Tx<'_> {
     }
 
     /// Stores the last name and labels of a VM that is being removed. They control access to its backups.
-    pub(in crate::apply) fn keep_backups_of_deleted(&mut self, vm: &Vm) {
+    pub(crate) fn keep_backups_of_deleted(&mut self, vm: &Vm) {
         if self.state.backups.stores.is_empty() {
             return;
         }
@@ -173,7 +173,7 @@ impl Tx<'_> {
     }
 
     /// Releases the repositories that the host was pruning. The host is off, or has returned without the job.
-    pub(in crate::apply) fn release_repositories(&mut self, host: &str) {
+    pub(crate) fn release_repositories(&mut self, host: &str) {
         let records = &mut self.state.backups.records;
         if records.is_empty() {
             return;

@@ -51,7 +51,7 @@ impl Tx<'_> {
         why
     }
 
-    pub(in crate::apply) fn report_backup_job(&mut self, report: &ReportBackupJob) -> Applied {
+    pub(crate) fn report_backup_job(&mut self, report: &ReportBackupJob) -> Applied {
         let mut tasks = self.state.backups.tasks.find(TaskBy::Host, &report.host);
         let Some(task) = tasks.find(|task| job_id(task) == report.job).cloned() else {
             return Ok(CommandResponse::default());

@@ -38,7 +38,7 @@ impl Tx<'_> {
         Ok(applied())
     }
 
-    pub(in crate::apply) fn create_vm_backup(&mut self, request: &CreateVmBackupRequest) -> Applied {
+    pub(crate) fn create_vm_backup(&mut self, request: &CreateVmBackupRequest) -> Applied {
         let vm = (self.known_vm("vm", &request.vm))
             .or_else(|fault| self.state.vm_with_uuid(&request.vm).ok_or(fault))?;
         check_free(Intent::Change, "vm", vm)?;
@@ -54,7 +54,7 @@ impl Tx<'_> {
         self.request_task(task)
     }
 
-    pub(in crate::apply) fn delete_vm_backup(&mut self, delete: &DeleteVmBackup) -> Applied {
+    pub(crate) fn delete_vm_backup(&mut self, delete: &DeleteVmBackup) -> Applied {
         fields::name("vm", delete.asked.as_ref().map_or("", |asked| asked.vm.as_str()))?;
         let found = delete.backup.clone().unwrap_or_default();
         let store = store_of(self.state.backup_store("store", &found.store)?);
@@ -87,7 +87,7 @@ impl Tx<'_> {
         self.request_task(task)
     }
 
-    pub(in crate::apply) fn verify_vm_backups(&mut self, verify: &VerifyVmBackups) -> Applied {
+    pub(crate) fn verify_vm_backups(&mut self, verify: &VerifyVmBackups) -> Applied {
         let name = verify.asked.as_ref().map_or("", |asked| asked.vm.as_str());
         fields::name("vm", name)?;
         if !uuid::is_valid(&verify.uuid) {
@@ -103,7 +103,7 @@ impl Tx<'_> {
         self.request_task(task)
     }
 
-    pub(in crate::apply) fn prune_vm_backups(&mut self, prune: &PruneVmBackups) -> Applied {
+    pub(crate) fn prune_vm_backups(&mut self, prune: &PruneVmBackups) -> Applied {
         let asked = prune.asked.clone().unwrap_or_default();
         fields::name("vm", &asked.vm)?;
         if !uuid::is_valid(&prune.uuid) {
@@ -160,7 +160,7 @@ impl Tx<'_> {
     }
 
     /// A protection holds from the request on, and ends only with a job's report. So a lost report deletes nothing.
-    pub(in crate::apply) fn protect_vm_backup(&mut self, protect: &ProtectVmBackup) -> Applied {
+    pub(crate) fn protect_vm_backup(&mut self, protect: &ProtectVmBackup) -> Applied {
         let asked = protect.asked.clone().unwrap_or_default();
         fields::name("vm", &asked.vm)?;
         let found = protect.backup.clone().unwrap_or_default();
@@ -198,7 +198,7 @@ impl Tx<'_> {
     }
 
     /// Starts scheduled work and marks it as done, so that a failure or cancellation causes no immediate repeat.
-    pub(in crate::apply) fn schedule_backup(&mut self, asked: &ScheduleBackup) -> Applied {
+    pub(crate) fn schedule_backup(&mut self, asked: &ScheduleBackup) -> Applied {
         self.check_operation_fits()?;
         let (state, now_ms) = (&*self.state, self.now_ms);
         let Some(task) = scheduled_task(state, asked, now_ms) else {

@@ -17,12 +17,13 @@ use self::apart::keep_apart;
 use self::excluded::keep_excluded;
 use self::images::{images_to_read, name_images};
 use crate::access::{SavedDisks, mapped, saved_cd_scope};
-use crate::apply::boot::new_variables_name;
-use crate::apply::kept_data::volumes_out_of_reach;
-use crate::apply::leases::check_run_not_lost;
-use crate::apply::protection::check_restore_in_place;
-use crate::apply::restore_specs::forget_identity;
-use crate::apply::{Applied, Tx, applied, copy_options};
+use crate::apply::hosts::leases::check_run_not_lost;
+use crate::apply::storage::copy_options;
+use crate::apply::storage::kept_data::volumes_out_of_reach;
+use crate::apply::storage::restore_specs::forget_identity;
+use crate::apply::vms::boot::new_variables_name;
+use crate::apply::vms::protection::check_restore_in_place;
+use crate::apply::{Applied, Tx, applied};
 use crate::backups::health::is_lost;
 use crate::backups::pools::choose_pools;
 use crate::backups::saved::Saved;
@@ -115,11 +116,7 @@ fn follow_renamed_limits(state: &State, saved: &Saved, spec: &mut VmSpec) {
 }
 
 /// Keeps each MAC and IP address that is still free and valid, and assigns the others anew.
-pub(in crate::apply) fn reassign_addresses(
-    state: &State,
-    spec: &mut VmSpec,
-    is_team: bool,
-) -> Result<(), ApiError> {
+pub(crate) fn reassign_addresses(state: &State, spec: &mut VmSpec, is_team: bool) -> Result<(), ApiError> {
     let mut kept = VmSpec {
         name: spec.name.clone(),
         ..VmSpec::default()
@@ -284,7 +281,7 @@ fn with_kept_volumes(state: &State, saved: &Saved, fault: ApiError) -> ApiError 
 }
 
 impl Tx<'_> {
-    pub(in crate::apply) fn restore_vm_backup(&mut self, restore: &RestoreVmBackup) -> Applied {
+    pub(crate) fn restore_vm_backup(&mut self, restore: &RestoreVmBackup) -> Applied {
         let asked = restore.asked.clone().unwrap_or_default();
         fields::name("vm", &asked.vm)?;
         if asked.new_name.is_empty() {
@@ -568,7 +565,7 @@ impl Tx<'_> {
 
     /// Backups contain no CD. Ejects a missing CD image, a downloaded image, which may now belong to another team, and one
     /// that the caller may not choose.
-    pub(in crate::apply) fn settle_cd(&self, now: Option<&Vm>, spec: &mut VmSpec) {
+    pub(crate) fn settle_cd(&self, now: Option<&Vm>, spec: &mut VmSpec) {
         let scope = || saved_cd_scope(self.state, &spec.cdrom);
         let is_denied = (self.principal.as_ref())
             .is_some_and(|caller| caller.check(self.state, "", Role::Operator, scope).is_err());
@@ -659,7 +656,7 @@ impl Tx<'_> {
     }
 
     /// Creates a stopped VM with the UUID of a deleted one. The VM regains the objects left behind under that UUID.
-    pub(in crate::apply) fn revive_vm(&mut self, spec: VmSpec, uuid: &str) {
+    pub(crate) fn revive_vm(&mut self, spec: VmSpec, uuid: &str) {
         let name = spec.name.clone();
         self.insert_vm(spec, uuid.to_owned(), false);
         self.regain_references(uuid, &name);

@@ -47,7 +47,7 @@ impl Tx<'_> {
     }
 
     /// Adds or replaces a backup store. The leader has already verified that the key opens the store.
-    pub(in crate::apply) fn add_backup_store(&mut self, request: &AddBackupStoreRequest) -> Applied {
+    pub(crate) fn add_backup_store(&mut self, request: &AddBackupStoreRequest) -> Applied {
         let mut stored = checked_store(self.state, request)?;
         let name = store_of(&stored).name.clone();
         let known = self.state.backups.stores.get(&name);
@@ -99,7 +99,7 @@ impl Tx<'_> {
         }
     }
 
-    pub(in crate::apply) fn remove_backup_store(&mut self, request: &RemoveBackupStoreRequest) -> Applied {
+    pub(crate) fn remove_backup_store(&mut self, request: &RemoveBackupStoreRequest) -> Applied {
         let name = request.name.as_str();
         fields::name("name", name)?;
         let store = store_of(self.state.backup_store("name", name)?).clone();
@@ -136,7 +136,7 @@ impl Tx<'_> {
         })
     }
 
-    pub(in crate::apply) fn set_backup_policy(&mut self, request: &SetBackupPolicyRequest) -> Applied {
+    pub(crate) fn set_backup_policy(&mut self, request: &SetBackupPolicyRequest) -> Applied {
         check_enabled(self.state)?;
         let mut policy = checked_policy(self.state, request.policy.as_ref())?;
         let (name, policies) = (policy.name.clone(), &self.state.backups.policies);
@@ -191,7 +191,7 @@ impl Tx<'_> {
         Ok(policy_response(policy))
     }
 
-    pub(in crate::apply) fn delete_backup_policy(&mut self, request: &DeleteBackupPolicyRequest) -> Applied {
+    pub(crate) fn delete_backup_policy(&mut self, request: &DeleteBackupPolicyRequest) -> Applied {
         let stored = self.known_policy("name", &request.name)?;
         self.state.backups.policies.remove(&request.name);
         // A later policy of this name must not inherit the results.
@@ -203,7 +203,7 @@ impl Tx<'_> {
         Ok(policy_response(policy_of(&stored).clone()))
     }
 
-    pub(in crate::apply) fn advance_backup_policy(&mut self, advance: &AdvanceBackupPolicy) -> Applied {
+    pub(crate) fn advance_backup_policy(&mut self, advance: &AdvanceBackupPolicy) -> Applied {
         let name = &advance.name;
         let mut stored = self.known_policy("name", name)?;
         if stored.since_ms != advance.since_ms || policy_of(&stored).paused {
@@ -221,7 +221,7 @@ impl Tx<'_> {
         Ok(applied())
     }
 
-    pub(in crate::apply) fn note_cluster_backup(&mut self, note: &NoteClusterBackup) -> Applied {
+    pub(crate) fn note_cluster_backup(&mut self, note: &NoteClusterBackup) -> Applied {
         let failure = note
             .failure
             .as_ref()

@@ -223,7 +223,7 @@ impl Tx<'_> {
         Ok(name)
     }
 
-    pub(in crate::apply) fn attach_vm_backup(&mut self, attach: &AttachVmBackup) -> Applied {
+    pub(crate) fn attach_vm_backup(&mut self, attach: &AttachVmBackup) -> Applied {
         let asked = attach.asked.clone().unwrap_or_default();
         let commit = |tx: &mut Self, task: &BackupTask| tx.attach_filled(&asked.to, task);
         if attach.task != 0 {

@@ -29,7 +29,7 @@ fn need(is_met: bool, host: &str, problem: &str) -> Result<(), ApiError> {
 }
 
 impl Tx<'_> {
-    pub(in crate::apply) fn advance_ceph_gate(&mut self, advance: &AdvanceCephGate) -> Applied {
+    pub(crate) fn advance_ceph_gate(&mut self, advance: &AdvanceCephGate) -> Applied {
         let host = &advance.host;
         check_revision(self.state, advance.revision)?;
         let drain = self.known_host("host", host)?.drain.clone().unwrap_or_default();
@@ -115,7 +115,7 @@ impl Tx<'_> {
     }
 
     /// Withdraws a restored backup's "safe to reboot". The leader takes no steps until the recovery has ended.
-    pub(in crate::apply) fn withdraw_restored_clearance(&mut self) {
+    pub(crate) fn withdraw_restored_clearance(&mut self) {
         let Some(CephPermit { host, .. }) = self.state.ceph.permit.clone() else {
             return;
         };
@@ -214,7 +214,7 @@ impl Tx<'_> {
     }
 
     /// Lets the host's drain end without Ceph. It loses its clearance, which the leader would no longer withdraw.
-    pub(in crate::apply) fn skip_ceph_gate(&mut self, host: &str) {
+    pub(crate) fn skip_ceph_gate(&mut self, host: &str) {
         let drain = self.gated_drain(host);
         (drain.ignore_ceph, drain.ceph_cleared, drain.ceph_obstacle) = (true, false, None);
     }

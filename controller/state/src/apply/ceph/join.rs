@@ -14,7 +14,7 @@ use crate::storage::ceph::{has_managed_settings, managed_settings};
 use crate::storage::local_pools::{named_pools, offers_forgotten_pool};
 
 impl Tx<'_> {
-    pub(in crate::apply) fn join_ceph(&mut self, asked: &JoinCephRequest) -> Applied {
+    pub(crate) fn join_ceph(&mut self, asked: &JoinCephRequest) -> Applied {
         let caller = self.caller;
         self.known_host("host", &asked.host)?;
         let mut ceph = self.state.ceph().clone();

@@ -12,7 +12,7 @@ use crate::fields::{self, check_count, truncate};
 use crate::limits::{CEPH_CHANGES_MAX, CEPH_DAEMONS_MAX, REASON_BYTES_MAX};
 
 impl Tx<'_> {
-    pub(in crate::apply) fn note_ceph(&mut self, note: &NoteCeph) -> Applied {
+    pub(crate) fn note_ceph(&mut self, note: &NoteCeph) -> Applied {
         check_revision(self.state, note.revision)?;
         validate::uuid("fsid", &note.fsid)?;
         check_count("events", note.events.len(), CEPH_CHANGES_MAX)?;

@@ -129,7 +129,7 @@ impl Tx<'_> {
     }
 
     /// Updates `Host.ceph` after a change of the records, or of the host's capacity.
-    pub(in crate::apply) fn refresh_ceph_of(&mut self, name: &str) {
+    pub(crate) fn refresh_ceph_of(&mut self, name: &str) {
         if let Some(host) = self.state.hosts.get_mut(name) {
             host.ceph = summary(&self.state.ceph, host);
         }

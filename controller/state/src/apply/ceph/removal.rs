@@ -70,7 +70,7 @@ fn check_removable(state: &State, daemon: &CephDaemon) -> Result<(), ApiError> {
 }
 
 impl Tx<'_> {
-    pub(in crate::apply) fn remove_ceph_disk(&mut self, asked: &RemoveCephDiskRequest) -> Applied {
+    pub(crate) fn remove_ceph_disk(&mut self, asked: &RemoveCephDiskRequest) -> Applied {
         check_options(asked)?;
         let known = self.state.ceph_disk(&asked.host, &asked.disk)?;
         let mut disk = known.clone();
@@ -123,7 +123,7 @@ impl Tx<'_> {
     }
 
     /// Begins the removal of a removed host's daemons, and frees its permit. The leader still has to clear its flags.
-    pub(in crate::apply) fn remove_host_from_ceph(&mut self, host: &str) {
+    pub(crate) fn remove_host_from_ceph(&mut self, host: &str) {
         let mut ceph = self.state.ceph().clone();
         if ceph.has_permit(host) {
             self.return_permit(&mut ceph);
@@ -144,7 +144,7 @@ impl Tx<'_> {
     }
 
     /// Refuses to remove the only pool through which the leader can clear its flags in an unmanaged Ceph.
-    pub(in crate::apply) fn check_no_flags_need(&self, pool: &str) -> Result<(), ApiError> {
+    pub(crate) fn check_no_flags_need(&self, pool: &str) -> Result<(), ApiError> {
         let needs_pool = |cluster: &&CephCluster| {
             !cluster.managed && cluster.pools == [pool] && !cluster.flagged_osds.is_empty()
         };
@@ -158,7 +158,7 @@ impl Tx<'_> {
         Err(ApiError::new(Code::PoolInUse, message).field("name"))
     }
 
-    pub(in crate::apply) fn remove_pool_from_ceph(&mut self, pool: &str) {
+    pub(crate) fn remove_pool_from_ceph(&mut self, pool: &str) {
         let mut ceph = self.state.ceph().clone();
         unassign_pool(&mut ceph, pool);
         self.forget_foreign_cephs(&mut ceph);
@@ -167,7 +167,7 @@ impl Tx<'_> {
     }
 
     /// Ends the removals of a restored backup. They may have been cancelled since, and the disks may have new data.
-    pub(in crate::apply) fn end_restored_ceph_removals(&mut self) {
+    pub(crate) fn end_restored_ceph_removals(&mut self) {
         let mut ceph = self.state.ceph().clone();
         let daemons = ceph.clusters.iter_mut().flat_map(|cluster| &mut cluster.daemons);
         for daemon in daemons.filter(|daemon| daemon.is_leaving()) {

@@ -26,7 +26,7 @@ use crate::state::{State, spec_of};
 use crate::storage::images::image_on;
 
 impl Tx<'_> {
-    pub(in crate::apply) fn begin_operation(&mut self, request: &BeginOperationRequest) -> Applied {
+    pub(crate) fn begin_operation(&mut self, request: &BeginOperationRequest) -> Applied {
         self.check_operation_fits()?;
         let BeginOperationRequest { kind, vm, .. } = request;
         let title = match kind.as_str() {
@@ -80,7 +80,7 @@ impl Tx<'_> {
         Ok(operation_response(&id))
     }
 
-    pub(in crate::apply) fn end_operation(&mut self, request: &EndOperationRequest) -> Applied {
+    pub(crate) fn end_operation(&mut self, request: &EndOperationRequest) -> Applied {
         self.check_operations_enabled()?;
         let mut operation = self.state.operation_of_client(&request.id, self.caller)?.clone();
         if operation.state() == OperationState::Running {
@@ -245,12 +245,12 @@ impl Tx<'_> {
     }
 
     /// Announces an image upload before it starts. `as_part` records the image in the operation.
-    pub(in crate::apply) fn record_image(&mut self, record: &RecordImage) -> Applied {
+    pub(crate) fn record_image(&mut self, record: &RecordImage) -> Applied {
         fields::image_name("name", &record.name)?;
         Ok(applied())
     }
 
-    pub(in crate::apply) fn report_image_removal(&mut self, report: &ReportImageRemoval) -> Applied {
+    pub(crate) fn report_image_removal(&mut self, report: &ReportImageRemoval) -> Applied {
         let Some(mut operation) = self.state.stored_operation(&report.operation).cloned() else {
             return Ok(CommandResponse::default());
         };

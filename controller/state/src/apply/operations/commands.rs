@@ -29,7 +29,7 @@ impl Tx<'_> {
         Err(ApiError::new(Code::ProtocolVersion, message))
     }
 
-    pub(in crate::apply) fn check_operation_fits(&self) -> Result<(), ApiError> {
+    pub(crate) fn check_operation_fits(&self) -> Result<(), ApiError> {
         self.check_operations_enabled()?;
         let own = self.state.operations.tagged(OperationBy::User, self.caller).len();
         let (whose, max) = if self.state.active_operations() >= OPERATIONS_ACTIVE_MAX {
@@ -44,7 +44,7 @@ impl Tx<'_> {
     }
 
     /// Starts a clone by taking its temporary snapshot, after a dry run of the clone on a copy of the state.
-    pub(in crate::apply) fn clone_vm(&mut self, request: &CloneVmRequest) -> Applied {
+    pub(crate) fn clone_vm(&mut self, request: &CloneVmRequest) -> Applied {
         self.check_operation_fits()?;
         let team = self.team_of_clone(request)?;
         let name = &request.clone;
@@ -102,7 +102,7 @@ impl Tx<'_> {
         self.kind(Some(&as_clone(request, &snapshot.id)))
     }
 
-    pub(in crate::apply) fn cancel_operation(&mut self, request: &CancelOperationRequest) -> Applied {
+    pub(crate) fn cancel_operation(&mut self, request: &CancelOperationRequest) -> Applied {
         self.check_operations_enabled()?;
         let id = &request.id;
         let operation = self.state.operation(id).ok_or_else(|| operation_not_found(id))?;
@@ -146,7 +146,7 @@ impl Tx<'_> {
     }
 
     /// Times out an operation's wait for a client or a host. Ignored if the operation has changed since.
-    pub(in crate::apply) fn expire_operation(&mut self, expire: &ExpireOperation) -> Applied {
+    pub(crate) fn expire_operation(&mut self, expire: &ExpireOperation) -> Applied {
         let Some(mut operation) = self.state.stored_operation(&expire.id).cloned() else {
             return Ok(CommandResponse::default());
         };

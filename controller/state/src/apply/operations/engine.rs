@@ -26,7 +26,7 @@ use crate::state::{State, specs_of};
 
 impl Tx<'_> {
     /// Applies a command, then starts and advances the affected operations.
-    pub(in crate::apply) fn with_operations(&mut self, command: &Command) -> Applied {
+    pub(crate) fn with_operations(&mut self, command: &Command) -> Applied {
         let before =
             self.state_before(is_step_report(command.kind.as_ref()) && self.state.active_operations() > 0);
         let mut response = self

@@ -98,7 +98,7 @@ impl Tx<'_> {
     }
 
     /// Stores the last labels of a VM that is being removed. They decide who sees its operations from now on.
-    pub(in crate::apply) fn keep_labels_in_operations(&mut self, vm: &Vm) {
+    pub(crate) fn keep_labels_in_operations(&mut self, vm: &Vm) {
         let spec = spec_of(vm);
         for (_, number) in self.state.operations.tagged(OperationBy::Vm, &spec.uuid).keys() {
             let vms = self.state.operations.get_mut(number).into_iter();
@@ -112,7 +112,7 @@ impl Tx<'_> {
 
     /// Ends the active operations of a restored backup. Nothing is undone: they may have succeeded since, and their objects
     /// may hold data by now.
-    pub(in crate::apply) fn end_restored_operations(&mut self) {
+    pub(crate) fn end_restored_operations(&mut self) {
         let active = self.state.operations.find(OperationBy::Active, "");
         for mut operation in active.cloned().collect::<Vec<_>>() {
             for step in &mut operation.steps {

@@ -116,7 +116,7 @@ impl Tx<'_> {
     }
 
     /// Moves the content that a restore has replaced to the trash.
-    pub(super) fn trash_replaced_content(&mut self, old: &Volume) {
+    pub(crate) fn trash_replaced_content(&mut self, old: &Volume) {
         let writer = self.state.find_user(&old.name, "", |writes| writes);
         let labels = writer.map_or(&old.kept_for, |vm| &spec_of(vm).labels).clone();
         // A host's report commits the restore that a user has requested.
@@ -142,7 +142,7 @@ impl Tx<'_> {
     }
 
     /// Gives the replaced data of a renamed volume its new name, so that the old name cannot select it.
-    pub(super) fn rename_replaced_data(&mut self, renamed: &Volume) {
+    pub(crate) fn rename_replaced_data(&mut self, renamed: &Volume) {
         for number in self.replaced_data_of(renamed) {
             if let Some(mut entry) = self.state.trash.get(&number).cloned() {
                 let volume = entry.volume.get_or_insert_default();
@@ -153,7 +153,7 @@ impl Tx<'_> {
     }
 
     /// Moves a deleted volume to the trash, or purges it. Returns the ID of its entry, if it has one.
-    pub(super) fn release_volume(
+    pub(crate) fn release_volume(
         &mut self,
         kind: TrashKind,
         deleted: &Volume,
@@ -168,7 +168,7 @@ impl Tx<'_> {
     }
 
     /// Deletes the replaced data of a volume that is being purged. Otherwise that data gets the volume's last owners.
-    pub(super) fn settle_replaced_data(&mut self, deleted: &Volume, purges: bool) {
+    pub(crate) fn settle_replaced_data(&mut self, deleted: &Volume, purges: bool) {
         let earlier = self.replaced_data_of(deleted);
         if purges {
             return self.give_up_entries(&earlier, "its volume was purged");
@@ -181,7 +181,7 @@ impl Tx<'_> {
     }
 
     /// Adds or removes the entry of a VM whose deletion is being requested. Returns the ID of its entry, if it has one.
-    pub(super) fn trash_vm(&mut self, name: &str, purges: bool) -> Option<String> {
+    pub(crate) fn trash_vm(&mut self, name: &str, purges: bool) -> Option<String> {
         let vm = self.state.vm(name)?;
         let known = self.state.trash.find(TrashBy::Stopping, uuid_of(vm)).next();
         if purges {
@@ -208,7 +208,7 @@ impl Tx<'_> {
     }
 
     /// Completes the entry of a VM whose record is being removed. Returns whether the VM has an entry.
-    pub(super) fn complete_trashed_vm(&mut self, vm: &Vm) -> bool {
+    pub(crate) fn complete_trashed_vm(&mut self, vm: &Vm) -> bool {
         let Some(mut entry) = self
             .state
             .trash
@@ -282,7 +282,7 @@ impl Tx<'_> {
     }
 
     /// Gives up the entries in a pool that leaves the cluster.
-    pub(super) fn give_up_trash_in(&mut self, pool: &str, why: &str) {
+    pub(crate) fn give_up_trash_in(&mut self, pool: &str, why: &str) {
         let entries = numbers(self.state.trash.find(TrashBy::Pool, pool));
         self.give_up_entries(&entries, why);
     }
@@ -290,7 +290,7 @@ impl Tx<'_> {
     /// Makes room for a drain's next attempt, after its copy from the pool `from` into `to` has failed for `why`.
     ///
     /// A drain makes only three attempts, and thin entries may free little. So the second failure takes all that is left.
-    pub(super) fn yield_trash_to_drain(&mut self, from: &str, to: &str, why: &Reason) {
+    pub(crate) fn yield_trash_to_drain(&mut self, from: &str, to: &str, why: &Reason) {
         let is_drained =
             pool_owner(self.state, from).is_some_and(|host| drain_phase(host) == DrainPhase::Moving);
         let Some(missing_bytes) = Shortage::missing_bytes(&why.message).filter(|_| is_drained) else {
@@ -318,7 +318,7 @@ impl Tx<'_> {
     }
 
     /// Forgets the trash of a restored cluster, and removes no data: an entry may have been restored since the backup.
-    pub(super) fn forget_restored_trash(&mut self) {
+    pub(crate) fn forget_restored_trash(&mut self) {
         let ids: Vec<String> = self.state.trash.values().map(id_of).collect();
         if ids.is_empty() {
             return;
@@ -331,7 +331,7 @@ impl Tx<'_> {
         self.cluster_event("trash.dropped", message);
     }
 
-    pub(super) fn trim_trash(&mut self, trim: &TrimTrash) -> Applied {
+    pub(crate) fn trim_trash(&mut self, trim: &TrimTrash) -> Applied {
         for number in &trim.expired {
             let entry = self.state.trash.get(number);
             if entry.is_some_and(|entry| self.state.trash_expiry_ms(entry) <= self.now_ms) {
@@ -344,7 +344,7 @@ impl Tx<'_> {
         Ok(applied())
     }
 
-    pub(super) fn empty_trash(&mut self, asked: &EmptyTrashRequest) -> Applied {
+    pub(crate) fn empty_trash(&mut self, asked: &EmptyTrashRequest) -> Applied {
         let entries = match asked.name.as_str() {
             "" => (self.state.trash.values())
                 .filter(|entry| self.has_role_for(Role::Operator, entry))

@@ -11,8 +11,8 @@ use drover_proto::{ApiError, Code, rpc, text};
 use super::answer;
 use crate::access::Scoped;
 use crate::apply::backups::reassign_addresses;
-use crate::apply::boot::add_variables;
-use crate::apply::protection::check_data;
+use crate::apply::vms::boot::add_variables;
+use crate::apply::vms::protection::check_data;
 use crate::apply::{Applied, Tx};
 use crate::fields::{self, invalid};
 use crate::limits::VOLUMES_MAX;
@@ -61,7 +61,7 @@ fn name_taken(code: Code, what: &str, name: &str) -> ApiError {
 }
 
 impl Tx<'_> {
-    pub(in crate::apply) fn restore_from_trash(&mut self, asked: &RestoreFromTrashRequest) -> Applied {
+    pub(crate) fn restore_from_trash(&mut self, asked: &RestoreFromTrashRequest) -> Applied {
         let entries = self.entries_named(&asked.name)?.into_iter();
         let newest = entries.max_by_key(|entry| (entry.vm.is_some(), entry.number));
         let entry = newest.cloned().unwrap_or_default();

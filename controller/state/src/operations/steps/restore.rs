@@ -155,7 +155,7 @@ impl Action for Restore {
         })
     }
 
-    /// `apply::disk_snapshots` withdraws a failed restore without memory.
+    /// `apply::storage::disk_snapshots` withdraws a failed restore without memory.
     fn must_be_undone(&self, state: &State, step: &StoredStep) -> bool {
         state.feature_level >= FINAL_FAILURES && !step.disks_only || is_stranded(state, step)
     }

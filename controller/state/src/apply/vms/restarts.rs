@@ -1,0 +1,108 @@
+//! Restarts that users request. The restart policy is in `availability`.
+//!
+//! ```text
+//!   RUNNING ── power button ──> RUNNING, restarting ── guest off, rebooted or crashed ──┐
+//!      │                             │ force, or the time is over                       v
+//!      └────── force ──────────> STOPPING, restarting ── VMM has ended ──> STARTING on its host, else PENDING
+//! ```
+//!
+//! The VM stays desired to run and its run ends like any other, so the next one begins under the usual conditions, whichever
+//! controller leads then. `Vm.restarting` lasts until the run ends or a user stops the VM. A migration carries it along.
+
+use drover_proto::v1::{RestartVmRequest, StartVm, Vm, VmState};
+use drover_proto::{ApiError, Code, text};
+
+use crate::apply::{Applied, Tx, reason};
+use crate::fields::invalid;
+use crate::operations::conflicts::{Intent, check_free};
+use crate::reasons::stored;
+use crate::scheduling::placement::check_next_run;
+use crate::state::{host_of, occupies, spec_of};
+
+impl Tx<'_> {
+    pub(crate) fn restart_vm(&mut self, asked: &RestartVmRequest) -> Applied {
+        let name = &asked.name;
+        if asked.force && asked.force_after_ms != 0 {
+            let message = format!(
+                "force_after_ms is {}, but a forced restart does not wait for the guest: omit one of the two",
+                asked.force_after_ms
+            );
+            return Err(invalid("force_after_ms", message));
+        }
+        let vm = self.known_vm("name", name)?;
+        check_restartable(vm)?;
+        match vm.state() {
+            VmState::Starting | VmState::Running | VmState::Paused => {}
+            // Starts a failed VM. VMs in the other states are already waiting for their next run.
+            _ => return self.start_vm(&StartVm { name: name.clone() }),
+        }
+        check_next_run(self.state, spec_of(vm), host_of(vm)).map_err(|fault| {
+            let message = text![name, " keeps running, because it could not start again: ", &fault];
+            ApiError::typed(fault.code, message).field("name")
+        })?;
+        // A second request without a timeout keeps the timeout of the first request.
+        let force_after_ms = match asked.force_after_ms {
+            0 if vm.restarting => vm.force_after_ms,
+            given => given,
+        };
+        let kind = if asked.force { "forced restart" } else { "restart" };
+        let message = format!("{} requested a {kind} of {name}", self.caller);
+        self.vm_event("vm.restarting", name, message);
+        self.vm_mut(name).restarting = true;
+        if asked.force {
+            self.force_restart(name);
+        } else {
+            self.press_power_button(name, force_after_ms);
+        }
+        Ok(self.vm_response(name, true))
+    }
+
+    /// Ends the run of a restarting VM without waiting for its guest.
+    pub(crate) fn force_restart(&mut self, name: &str) {
+        self.vm_mut(name).shutdown = 0;
+        self.end_run(name);
+    }
+}
+
+/// Rejects the restart of a stopped or held VM, which needs `StartVm`. Restarts therefore need no admission control.
+pub(super) fn check_restartable(vm: &Vm) -> Result<(), ApiError> {
+    check_free(Intent::Restart, "name", vm)?;
+    let name = &spec_of(vm).name;
+    let (code, message) = if !vm.desired_running {
+        let message = match occupies(vm) {
+            true => format!(
+                "{name} is shutting down; `ctl vm stop {name}` ends it now, `ctl vm start {name}` starts it"
+            ),
+            false => format!("{name} is stopped; start it with `ctl vm start {name}`"),
+        };
+        (Code::VmState, message)
+    } else if vm.state() == VmState::Unknown {
+        let message = format!(
+            "{name} cannot be restarted while its host {} is lost; `ctl vm show {name}` says what it waits for",
+            host_of(vm)
+        );
+        (Code::HostDown, message)
+    } else if let Some(held) = vm.reason.as_ref().filter(|why| why.code == Code::Held.as_str()) {
+        return Err(ApiError::typed(Code::Held, held).field("name"));
+    } else {
+        return Ok(());
+    };
+    Err(ApiError::new(code, message).field("name"))
+}
+
+/// Sets the VM's reason to describe its pending restart, if any. Any other reason takes precedence.
+pub(crate) fn explain_restart(feature_level: u32, vm: &mut Vm) {
+    let code = vm.reason.as_ref().map(|why| why.code.as_str());
+    if code.is_some_and(|code| code != Code::Restarting.as_str()) {
+        return;
+    }
+    vm.reason = vm.restarting.then(|| {
+        let otherwise = match vm.force_after_ms {
+            0 => format!("use `ctl vm restart {} --force`", spec_of(vm).name),
+            ms => format!("the restart is forced after {} s", ms.div_ceil(1_000)),
+        };
+        let message =
+            format!("waiting for the guest to shut down; if it ignores the power button, {otherwise}");
+        stored(feature_level, reason(Code::Restarting, message))
+    });
+}

@@ -1,0 +1,11 @@
+//! Tests users, tokens, teams and quotas.
+
+pub mod handovers;
+pub mod join_tokens;
+mod last_admin;
+pub mod publications;
+mod published_images;
+pub mod quotas;
+mod revocations;
+mod team_volumes;
+pub mod users;

@@ -1,0 +1,8 @@
+//! Tests the cluster's clock, settings, feature levels and shutdown.
+
+mod clock;
+mod field_levels;
+mod receipt_levels;
+mod releases;
+mod settings;
+mod shutdown;

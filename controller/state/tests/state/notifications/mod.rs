@@ -1,0 +1,4 @@
+//! Tests notices, their targets, and silences.
+
+mod notices;
+pub mod settings;
