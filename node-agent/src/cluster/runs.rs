@@ -223,15 +223,19 @@ fn runs(context: &Context) -> HostRuns {
 }
 
 fn run_of(id: &VmmId, desired: &HostDesired) -> VmRun {
-    let is_it =
-        |desired_vm: &&VmDesired| desired_vm.vm == id.vm && desired_vm.role() != VmRole::PostCopySource;
-    let mut known = desired.vms.iter().filter(is_it);
-    let of_epoch = known.clone().find(|desired_vm| desired_vm.epoch == id.epoch);
+    let known = desired.vms.iter().filter(|desired_vm| desired_vm.vm == id.vm);
+    // The entry of a post-copy's source is the last choice. Without any entry, a cluster that lacks the VM refuses the host.
+    let best = known.min_by_key(|desired_vm| {
+        (
+            desired_vm.role() == VmRole::PostCopySource,
+            desired_vm.epoch != id.epoch,
+        )
+    });
     VmRun {
         vm: id.vm.clone(),
         epoch: id.epoch,
         started_by_migration: id.migration().unwrap_or_default().to_owned(),
-        desired: of_epoch.or_else(|| known.next()).cloned(),
+        desired: best.cloned(),
         running: None,
     }
 }
@@ -339,6 +343,22 @@ mod tests {
         let run = run_of(&VmmId::start("vm1", 3), &desired);
         assert_eq!((run.epoch, run.desired.unwrap().epoch), (3, 3));
         assert_eq!(run_of(&VmmId::start("vm2", 1), &desired).desired, None);
+    }
+
+    #[test]
+    fn source_of_a_post_copy_is_reported_with_its_specification() {
+        let source = VmDesired {
+            vm: "vm1".into(),
+            epoch: 1,
+            role: VmRole::PostCopySource.into(),
+            spec: Some(VmSpec::default()),
+            ..VmDesired::default()
+        };
+        let desired = HostDesired {
+            vms: vec![source.clone()],
+            ..HostDesired::default()
+        };
+        assert_eq!(run_of(&VmmId::start("vm1", 1), &desired).desired, Some(source));
     }
 
     #[test]
