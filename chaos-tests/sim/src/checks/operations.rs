@@ -62,14 +62,16 @@ impl Temporaries {
         let has_lost_host = hosts < std::mem::replace(&mut self.hosts, hosts);
         let vms = self.objects.iter().filter(|(object, _)| *object == Object::Vm);
         let own_vms: Vec<String> = vms.map(|(_, name)| name.clone()).collect();
+        let has_volume = |spec: &VmSpec, name: &str| spec.disks.iter().any(|disk| disk.volume == name);
+        let has_network = |spec: &VmSpec, name: &str| spec.nics.iter().any(|nic| nic.network == name);
         self.objects.retain(|(object, name)| {
             // A validation's VM has the name of its volume and its network, and goes with them.
             let is_own = |spec: &VmSpec| spec.name == *name && own_vms.contains(name);
             let of_vms = state.vms().map(spec_of).filter(|spec| !is_own(spec));
             let mut specs = of_vms.chain(state.snapshots().filter_map(|snapshot| snapshot.spec.as_ref()));
             let is_used = match object {
-                Object::Volume => specs.any(|spec| spec.disks.iter().any(|disk| disk.volume == *name)),
-                Object::Network => specs.any(|spec| spec.nics.iter().any(|nic| nic.network == *name)),
+                Object::Volume => specs.any(|spec| has_volume(spec, name)),
+                Object::Network => specs.any(|spec| has_network(spec, name)),
                 Object::Snapshot => state
                     .vms()
                     .filter_map(|vm| state.snapshot(&vm.restore.as_ref()?.snapshot))
@@ -77,13 +79,18 @@ impl Temporaries {
                 Object::Image => has_lost_host,
                 Object::Vm => false,
             };
-            let is_protected = match object {
-                Object::Volume => state.volume(name).is_some_and(|volume| volume.protected),
-                _ => false,
-            };
             // A protected VM stays, and with it its volume and its network.
-            let has_protected_vm = state.vm(name).is_some_and(|vm| spec_of(vm).protected);
-            !is_used && !is_protected && !has_protected_vm
+            let protected_vm = state.vm(name).map(spec_of).filter(|spec| spec.protected);
+            let is_protected = match object {
+                Object::Vm => protected_vm.is_some(),
+                Object::Volume => {
+                    state.volume(name).is_some_and(|volume| volume.protected)
+                        || protected_vm.is_some_and(|spec| has_volume(spec, name))
+                }
+                Object::Network => protected_vm.is_some_and(|spec| has_network(spec, name)),
+                Object::Snapshot | Object::Image => false,
+            };
+            !is_used && !is_protected
         });
     }
 
