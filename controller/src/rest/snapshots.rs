@@ -161,7 +161,7 @@ struct Restoration {
 /// Restore a snapshot, in place or as a new VM
 ///
 /// With a snapshot of memory the VM starts. With `disks_only`, or a snapshot of only disks, it stays stopped, and a new VM
-/// gets new addresses. A restore that fails changes no disk, and deletes its new VM.
+/// gets new addresses. A restore that fails before the VM has started changes no disk, and deletes its new VM.
 #[utoipa::path(post, path = "/snapshots/{id}/restore", request_body = Option<Restoration>, responses((status = 200, body = VmView)))]
 async fn restore_snapshot(call: Call, At(id): At<String>, Input(how): Input<Restoration>) -> Answer<VmView> {
     let request = RestoreVmRequest {

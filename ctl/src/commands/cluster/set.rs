@@ -59,7 +59,7 @@ pub struct SetArgs {
     /// Delay between the starts of VMs of different priorities after a power cut or a cluster shutdown, 0 to 1h
     #[arg(long, value_parser = parse_delay, value_name = "DURATION")]
     start_delay: Option<Duration>,
-    /// on: teams can use and so read all images; off: only those that are published to them
+    /// on: teams can use and so read all images except `import-*`; off: only those that are published to them
     #[arg(long, value_enum, hide_possible_values = true, value_name = "MODE")]
     team_images: Option<Switch>,
     /// Time for which deleted VMs and volumes, and replaced disks, stay in the trash, up to 365d; 0 empties the trash and

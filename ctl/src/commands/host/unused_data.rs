@@ -79,7 +79,7 @@ impl UnusedData {
         }
         if is_leaving && !self.trashed.is_empty() {
             Output::warn(&format!(
-                "removing the host gives up these entries of the trash: {}; `ctl trash restore ID` brings one back",
+                "the host's removal gives up these entries of the trash: {}; `ctl trash restore ID` brings one back",
                 listed(&self.trashed)
             ));
         }

@@ -58,11 +58,11 @@ impl Tx<'_> {
         }
         let message = if held == AdminAccess::LogIn {
             format!(
-                "this would lock out {name}, the last administrator who can log in; first give the role admin to another user who can log in"
+                "the change would lock out {name}, the last administrator who can log in; first give the role admin to another user who can log in"
             )
         } else {
             format!(
-                "this would lock out {name}, the last administrator; first give an administrator a password or another token"
+                "the change would lock out {name}, the last administrator; first give an administrator a password or another token"
             )
         };
         Err(invalid(field, message))

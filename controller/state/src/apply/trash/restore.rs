@@ -47,7 +47,10 @@ fn check_no_unknown_runs(state: &State) -> Result<(), ApiError> {
                 "the entry may be in use on a machine that the restored cluster has not heard from. {CONFIRM}"
             )
         }
-        Some((host, _)) => format!("nothing is restored from the trash {}", until_strays_end(host)),
+        Some((host, _)) => format!(
+            "entries of the trash cannot be restored {}",
+            until_strays_end(host)
+        ),
         None => return Ok(()),
     };
     Err(ApiError::new(Code::Recovering, message))

@@ -201,7 +201,8 @@ function RestoreDialog({ backup, onClose }: Props) {
           />
           <Notice tone="warn">
             All changes to {isOneDisk ? values.volume : "the VM's disks"} since {instant(backup.time_ms)} are
-            lost, unless you restore the replaced disks from the trash in time. The VM must be stopped.
+            lost. The trash keeps the replaced disks for a time, unless it is off or their pool is short of
+            space. The VM must be stopped.
             {!isOneDisk && " If the cluster does not have it, it is created."}
           </Notice>
           <DiskOutOfReach />

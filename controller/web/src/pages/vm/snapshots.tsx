@@ -243,7 +243,7 @@ function RestoreDialog({ vm, snapshot, onClose }: RestoreProps) {
     <Confirm
       title={`Restore ${vm.name} from ${snapshot.name}?`}
       submit="Restore"
-      loses={`Everything that ${vm.name} wrote to its disks after this snapshot is lost, unless you restore the replaced disks from the trash in time.`}
+      loses={`Everything that ${vm.name} wrote to its disks after this snapshot is lost. The trash keeps the replaced disks for a time, unless it is off or their pool is short of space.`}
       onSubmit={submit}
       onClose={onClose}
     >
