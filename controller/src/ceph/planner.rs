@@ -21,6 +21,7 @@ use super::observer::{
     AgentCall, FAST_INTERVAL, IDLE_INTERVAL, MAINTENANCE_INTERVAL, key_of, offering_hosts,
 };
 use super::reading::{Reading, stop_question};
+use super::removal_checks::excess_bytes;
 use super::verdict::{SILENT, Verdict, judge, rival, waiting_for};
 use super::watch::{Watch, Watches, gating, records};
 use super::{removal, status};
@@ -262,6 +263,25 @@ impl Planner {
         self.shutdown_seen
             .is_some_and(|seen| now < seen + SHUTDOWN_TIMEOUT)
             && state.ceph().clusters.iter().any(awaits_flags)
+    }
+
+    /// The bytes that the trash must give up in `pool`, so that the removal of a disk can begin.
+    pub(crate) fn bytes_wanted_in(&self, state: &State, pool: &str, now: Instant) -> u64 {
+        let managed = state.ceph().managed();
+        let excess = managed
+            .filter(|record| record.pools.iter().any(|own| own == pool))
+            .and_then(|record| {
+                let reading = self
+                    .watches
+                    .get(key_of(record))?
+                    .observer
+                    .fresh(state, record, now)?;
+                record
+                    .osds()
+                    .filter_map(|osd| excess_bytes(record, reading, osd))
+                    .max()
+            });
+        excess.unwrap_or(0)
     }
 
     /// Whether every Ceph was surveyed at `since` or later. Requests the missing observations.

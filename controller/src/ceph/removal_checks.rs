@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use drover_proto::ceph::COPIES;
 use drover_proto::v1::{CephCluster, CephDaemon, CephPhase, RemoveCephDiskRequest};
 use drover_proto::{ApiError, Code};
+use drover_state::{State, trash_space};
 
 use super::reading::{Reading, destroy_question, with_host};
 
@@ -75,7 +76,9 @@ pub(crate) fn needs_check(record: &CephCluster, osd: &CephDaemon, asked: &Remove
     asked.lost || !(asked.abandon_data || record.pools.is_empty())
 }
 
+/// The data in the trash does not count, because it yields to the removal.
 pub(crate) fn check_disk(
+    state: &State,
     record: &CephCluster,
     reading: &Reading,
     daemon: &CephDaemon,
@@ -94,7 +97,8 @@ pub(crate) fn check_disk(
             false => check_lost(reading, &[daemon]),
         };
     }
-    let Some(lack) = lack_of_room(record, reading, daemon) else {
+    let trash_bytes = record.pools.iter().map(|pool| trash_space::bytes_in(state, pool));
+    let Some(lack) = lack_of_room(record, reading, daemon, trash_bytes.fold(0, u64::saturating_add)) else {
         return Ok(());
     };
     let if_dead = if osd.up {
@@ -107,31 +111,61 @@ pub(crate) fn check_disk(
     ))
 }
 
-fn lack_of_room(record: &CephCluster, reading: &Reading, daemon: &CephDaemon) -> Option<String> {
+fn lack_of_room(
+    record: &CephCluster,
+    reading: &Reading,
+    daemon: &CephDaemon,
+    trash_bytes: u64,
+) -> Option<String> {
+    let Some((needed, size)) = load_without(record, reading, daemon, trash_bytes) else {
+        return Some(format!(
+            "fewer than {COPIES} hosts have a working disk for the pool's {COPIES} copies"
+        ));
+    };
+    let percent = (needed * 100).checked_div(size)?;
+    (percent >= FILL_PERCENT_MAX).then(|| {
+        format!(
+            "the disks that take its data would be {percent} % full, and must stay below {FILL_PERCENT_MAX} %"
+        )
+    })
+}
+
+/// The bytes that the pools must lose before a leaving disk may be marked out; `None` if it need not wait.
+///
+/// The request was accepted in the hope that the trash frees its whole provisioned size.
+pub(super) fn excess_bytes(record: &CephCluster, reading: &Reading, daemon: &CephDaemon) -> Option<u64> {
+    let is_checked = daemon.is_leaving() && !(daemon.lost || daemon.abandon_data || record.pools.is_empty());
+    reading
+        .started_osd(&daemon.id)
+        .filter(|osd| is_checked && osd.is_in)?;
+    let (needed, size) = load_without(record, reading, daemon, 0).filter(|(_, size)| *size > 0)?;
+    let excess = (needed * 100).checked_sub(size * FILL_PERCENT_MAX)? / 100;
+    Some(u64::try_from(excess / COPIES as u128 + 1).unwrap_or(u64::MAX))
+}
+
+/// The data that the fullest hosts have without `daemon` and without `freed_bytes` of the pools' data, and their space.
+/// `None` if too few hosts remain.
+fn load_without(
+    record: &CephCluster,
+    reading: &Reading,
+    daemon: &CephDaemon,
+    freed_bytes: u64,
+) -> Option<(u128, u128)> {
     let mut hosts = space_by_host(record, reading, &daemon.id);
-    let used: u128 = hosts.values().map(|space| space.used).sum();
+    let freed = u128::from(freed_bytes);
+    let used = (hosts.values().map(|space| space.used).sum::<u128>()).saturating_sub(freed * COPIES as u128);
     // A disk that is down reports no usage, and an average over the other hosts replaces it.
     let others = hosts.iter().filter(|(host, _)| **host != daemon.host.as_str());
     let per_other_host =
         others.clone().map(|(_, space)| space.used).sum::<u128>() / others.count().max(1) as u128;
     hosts.retain(|_, space| !space.sizes.is_empty());
-    if hosts.len() < COPIES {
-        return Some(format!(
-            "fewer than {COPIES} hosts have a working disk for the pool's {COPIES} copies"
-        ));
-    }
     // With three hosts, each holds a whole copy.
-    let (needed, size): (u128, u128) = match hosts.get(daemon.host.as_str()) {
-        _ if hosts.len() > COPIES => fullest_share(used, hosts.values().map(HostSpace::size).collect())?,
-        Some(own) => (per_other_host, own.size()),
-        None => (used / COPIES as u128, hosts.values().map(HostSpace::size).min()?),
-    };
-    let percent = (needed * 100).checked_div(size)?;
-    (percent >= FILL_PERCENT_MAX).then(|| {
-        format!(
-            "the disks that take its data would be {percent} % full, and must stay below {FILL_PERCENT_MAX} % (data in `ctl trash list` counts; `ctl trash empty` frees it)"
-        )
-    })
+    match hosts.get(daemon.host.as_str()) {
+        _ if hosts.len() < COPIES => None,
+        _ if hosts.len() > COPIES => fullest_share(used, hosts.values().map(HostSpace::size).collect()),
+        Some(own) => Some((per_other_host.saturating_sub(freed), own.size())),
+        None => Some((used / COPIES as u128, hosts.values().map(HostSpace::size).min()?)),
+    }
 }
 
 /// The data that the fullest group of hosts must take, and its space. A host holds at most one copy, so large hosts cannot

@@ -10,6 +10,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use drover_proto::trash::missing_bytes;
 use drover_proto::v1::command::Kind;
 use drover_proto::v1::{PoolStatus, TrimTrash};
 use drover_state::{State, trash_space};
@@ -47,8 +48,8 @@ impl History {
         }
     }
 
-    /// The entries to give up now.
-    fn plan(&mut self, state: &State, pool: &PoolStatus, now: Instant) -> Vec<u64> {
+    /// The entries to give up now. The removal of a disk from Ceph waits for `wanted_bytes`.
+    fn plan(&mut self, state: &State, pool: &PoolStatus, wanted_bytes: u64, now: Instant) -> Vec<u64> {
         if pool.free_bytes != self.free_bytes || now >= self.last_loss.1 + MEASUREMENT_TIME {
             self.last_loss = (self.free_bytes.saturating_sub(pool.free_bytes), now);
             self.free_bytes = pool.free_bytes;
@@ -66,9 +67,9 @@ impl History {
             }
         }
         // Space must be free before the guests have written for another measurement and a removal.
-        let expected_bytes = self.last_loss.0.saturating_mul(2);
+        let missing_bytes = missing_bytes(pool, self.last_loss.0.saturating_mul(2)).max(wanted_bytes);
         let count_min = self.round.as_ref().map_or(1, |round| 2 * round.data.len());
-        let chosen = trash_space::for_space(state, pool, expected_bytes, count_min);
+        let chosen = trash_space::for_space(state, pool, missing_bytes, count_min);
         self.round = (!chosen.is_empty()).then(|| Round {
             data: chosen
                 .iter()
@@ -92,25 +93,6 @@ impl Trash {
             pools: BTreeMap::new(),
         }
     }
-
-    /// For each pool with entries, the report with the least free space among the hosts that can remove data from it.
-    fn reports(&self, state: &State) -> BTreeMap<String, PoolStatus> {
-        let mut least: BTreeMap<String, PoolStatus> = BTreeMap::new();
-        let hosts = state.hosts().filter(|host| host.is_reachable());
-        let reports = hosts
-            .flat_map(|host| &host.spec)
-            .flat_map(|spec| self.memory.leases.pools(&spec.name));
-        for pool in reports.filter(|pool| pool.problem.is_empty() && pool.size_bytes > 0) {
-            if least
-                .get(&pool.name)
-                .is_none_or(|other| pool.free_bytes < other.free_bytes)
-            {
-                least.insert(pool.name.clone(), pool);
-            }
-        }
-        least.retain(|name, _| trash_space::has_entries(state, name));
-        least
-    }
 }
 
 impl Reconciler for Trash {
@@ -132,14 +114,24 @@ impl Reconciler for Trash {
                 .collect(),
             for_space: Vec::new(),
         };
-        let reports = self.reports(state);
+        let reports = self
+            .memory
+            .leases
+            .fullest_reports(state, |pool| trash_space::has_entries(state, pool));
         self.pools.retain(|name, _| reports.contains_key(name));
         for (name, pool) in reports {
+            let wanted_bytes = self
+                .memory
+                .ceph
+                .planner
+                .lock()
+                .bytes_wanted_in(state, &name, now.instant);
             let history = self
                 .pools
                 .entry(name)
                 .or_insert_with(|| History::new(&pool, now.instant));
-            trim.for_space.extend(history.plan(state, &pool, now.instant));
+            trim.for_space
+                .extend(history.plan(state, &pool, wanted_bytes, now.instant));
         }
         Vec::from_iter((trim != TrimTrash::default()).then_some(Kind::TrimTrash(trim)))
     }
@@ -191,6 +183,20 @@ mod tests {
     }
 
     #[test]
+    fn a_pool_with_room_yields_only_to_the_removal_of_a_disk() {
+        let (state, now) = (with_entries(3), Instant::now());
+        let pool = PoolStatus {
+            name: "default".into(),
+            size_bytes: 4_000 * GIB,
+            free_bytes: 2_000 * GIB,
+            ..PoolStatus::default()
+        };
+        let mut history = History::new(&pool, now);
+        assert!(history.plan(&state, &pool, 0, now).is_empty());
+        assert_eq!(history.plan(&state, &pool, 501 * GIB, now), [1, 2]);
+    }
+
+    #[test]
     fn rounds_wait_for_the_removal_and_a_measurement_and_then_double() {
         let mut state = with_entries(4);
         let pool = PoolStatus {
@@ -201,7 +207,7 @@ mod tests {
         let start = Instant::now();
         let at = |measurements: u32| start + MEASUREMENT_TIME * measurements;
         let mut history = History::new(&pool, start);
-        let for_space = history.plan(&state, &pool, start);
+        let for_space = history.plan(&state, &pool, 0, start);
         assert_eq!(for_space, [1]);
         let (volume, content_id) = trash_space::data_of(&state, 1).unwrap();
         apply(
@@ -211,7 +217,7 @@ mod tests {
                 expired: Vec::new(),
             }),
         );
-        assert!(history.plan(&state, &pool, at(1)).is_empty());
+        assert!(history.plan(&state, &pool, 0, at(1)).is_empty());
 
         let removed = ReportSnapshotRequest {
             host: "host1".into(),
@@ -225,7 +231,7 @@ mod tests {
             ..ReportSnapshotRequest::default()
         };
         apply(&mut state, Kind::ReportSnapshot(removed));
-        assert!(history.plan(&state, &pool, at(1)).is_empty());
-        assert_eq!(history.plan(&state, &pool, at(2)), [2, 3]);
+        assert!(history.plan(&state, &pool, 0, at(1)).is_empty());
+        assert_eq!(history.plan(&state, &pool, 0, at(2)), [2, 3]);
     }
 }

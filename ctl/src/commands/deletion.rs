@@ -27,8 +27,8 @@ async fn has_undo(session: &Session, purge: bool) -> Result<bool> {
     Ok(trash::retention_ms(&cluster.settings.unwrap_or_default(), cluster.feature_level) > 0)
 }
 
-/// Whether one of the pools is so full that the trash gives its entries up at once. A team cannot find that out.
-pub async fn is_short_of_space(session: &Session, pools: &[&str]) -> bool {
+/// Whether one of the pools is so full that the trash gives its entries up at once. A team learns that only from the result.
+async fn is_short_of_space(session: &Session, pools: &[&str]) -> bool {
     let hosts = session.client.hosts(RetryPolicy::ONE_ROUND).await;
     let mut reports = hosts.iter().flatten().flat_map(|host| &host.pools);
     reports.any(|pool| pools.contains(&pool.name.as_str()) && trash::missing_bytes(pool, 0) > 0)

@@ -180,11 +180,6 @@ pub async fn run(session: &Session, command: VolumeCommand) -> Result<()> {
                     kept_data(session, &view).await
                 ),
                 false => match &view.trash_entry {
-                    Some(id) if deletion::is_short_of_space(session, &[pool]).await => {
-                        format!(
-                            "{name} deleted; pool {pool} is short of space, so the trash may give up {id} at once"
-                        )
-                    }
                     Some(id) => format!("{name} deleted{}", trash::undo_hint(id)),
                     None => format!("{name} deleted; a host with pool {pool} removes its data"),
                 },

@@ -85,7 +85,7 @@ fn with_a_trash_only_running_vms_and_purges_get_a_prompt() {
 }
 
 #[test]
-fn a_deletion_in_a_nearly_full_pool_gets_a_prompt_and_no_promise() {
+fn a_deletion_in_a_nearly_full_pool_gets_a_prompt() {
     let fake = cluster();
     fake.state().feature_level = drover_proto::trash::FEATURE_LEVEL;
     fake.state().hosts = vec![v1::Host {
@@ -99,7 +99,6 @@ fn a_deletion_in_a_nearly_full_pool_gets_a_prompt_and_no_promise() {
     }];
     let ended = on_terminal(fake.ctl("volume delete data"), "y");
     assert!(ended.stderr.contains("cannot be undone"), "{ended:?}");
-    assert!(ended.stdout.contains("may give up data@1 at once"), "{ended:?}");
 }
 
 #[test]

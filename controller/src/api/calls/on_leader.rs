@@ -40,6 +40,7 @@ use tonic::{Code as GrpcCode, Extensions, Request, Response, Status};
 use super::side_effects::Collector;
 use crate::api::Shared;
 use crate::api::auth::caller::{Caller, Service};
+use crate::api::storage::trash;
 use crate::consensus::Peer;
 use crate::request_id;
 
@@ -104,6 +105,7 @@ impl Call {
     pub(super) fn collect(&self, response: &CommandResponse) {
         if let Some(collector) = &self.side_effects {
             collector.add(&response.side_effects);
+            collector.add(trash::shortage_warning(&self.api, response).as_slice());
         }
     }
 

@@ -22,6 +22,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
 use drover_proto::v1::{PoolStatus, VmRef};
+use drover_state::State;
 use drover_state::limits::{HOSTS_MAX, NAME_BYTES_MAX};
 use parking_lot::{Mutex, MutexGuard};
 
@@ -142,6 +143,33 @@ impl Leases {
             .hosts
             .get(host)
             .map_or_else(Vec::new, |lease| lease.pools.clone())
+    }
+
+    /// For each selected pool, the report with the least free space among the hosts that can use the pool.
+    pub(crate) fn fullest_reports(
+        &self,
+        state: &State,
+        is_selected: impl Fn(&str) -> bool,
+    ) -> BTreeMap<String, PoolStatus> {
+        let table = self.table.lock();
+        let reachable = table
+            .hosts
+            .iter()
+            .filter(|(host, _)| state.host_is_reachable(host));
+        let reports = reachable.flat_map(|(_, lease)| &lease.pools);
+        let mut fullest: BTreeMap<&str, &PoolStatus> = BTreeMap::new();
+        for pool in
+            reports.filter(|pool| pool.problem.is_empty() && pool.size_bytes > 0 && is_selected(&pool.name))
+        {
+            let known = fullest.entry(&pool.name).or_insert(pool);
+            if pool.free_bytes < known.free_bytes {
+                *known = pool;
+            }
+        }
+        fullest
+            .into_values()
+            .map(|pool| (pool.name.clone(), pool.clone()))
+            .collect()
     }
 
     /// Stores the starts that wait for Ceph, from the host's latest heartbeat.

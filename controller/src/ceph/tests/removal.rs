@@ -3,6 +3,7 @@
 use drover_proto::v1::command::Kind;
 use drover_proto::v1::{CephAction, CephCluster, CephDaemon, CephPhase, RemoveCephDiskRequest};
 use drover_proto::{ApiError, Code};
+use drover_state::levels::TRASH;
 
 use super::world::{World, assert_contains, new_osd};
 use crate::ceph::removal_checks::{check_disk, check_host};
@@ -30,7 +31,8 @@ impl World {
     }
 
     fn disk_refusal(&mut self, options: &str) -> String {
-        self.refusal(|record, reading, osd| check_disk(record, reading, osd, &request(options)))
+        let state = self.state.clone();
+        self.refusal(|record, reading, osd| check_disk(&state, record, reading, osd, &request(options)))
     }
 
     fn host_refusal(&mut self) -> String {
@@ -53,6 +55,46 @@ fn a_working_disk_needs_a_replacement_with_room() {
     assert_contains(&world.disk_refusal(""), "would be 80 % full");
     world.osd(4).size_bytes = 126;
     assert_eq!(world.disk_refusal(""), "");
+}
+
+#[test]
+fn the_trash_yields_to_a_removal_that_waits_until_the_room_is_there() {
+    const MIB: u64 = 1 << 20;
+    let mut world = World::managed();
+    world.apply(Kind::RaiseFeatureLevel(message!(RaiseFeatureLevel, level: TRASH)));
+    world.map.osds.push(new_osd(4, 3));
+    for osd in &mut world.map.osds {
+        (osd.size_bytes, osd.used_bytes) = (100 * MIB, 90 * MIB);
+    }
+    assert_contains(&world.disk_refusal(""), "would be 90 % full");
+
+    let pool = world.record().pools[0].clone();
+    let mut host = world.state.host("host1").unwrap().spec.clone().unwrap();
+    host.pools.push(pool.clone());
+    world.apply(Kind::RegisterHost(host));
+    let volume = message!(Volume, name: "old", pool: &pool, size_bytes: 20 * MIB);
+    world.apply(Kind::CreateVolume(message!(CreateVolume, volume: volume)));
+    world.apply(Kind::DeleteVolume(
+        message!(DeleteVolume, name: "old", remove_content: true),
+    ));
+    assert_eq!(world.disk_refusal(""), "");
+    let wanted_bytes = |world: &World| world.planner.bytes_wanted_in(&world.state, &pool, world.now);
+    assert_eq!(wanted_bytes(&world), 0);
+
+    world.apply(Kind::RemoveCephDisk(request("")));
+    world.run(15);
+    assert!(world.osd(3).is_in && wanted_bytes(&world) > 0);
+    let problems = world.status().problems;
+    assert!(
+        problems
+            .iter()
+            .any(|problem| problem.message.contains("too little room"))
+    );
+    for osd in &mut world.map.osds {
+        osd.used_bytes = 70 * MIB;
+    }
+    world.run(15);
+    assert!(!world.osd(3).is_in && wanted_bytes(&world) == 0);
 }
 
 #[test]

@@ -20,6 +20,7 @@ use crate::state::dependents::snapshot_reads;
 use crate::state::index::By;
 use crate::state::trash::{id_of, trashed_spec};
 use crate::state::{State, spec_of, specs_of};
+use crate::storage::trash_space::REPLACED_DATA_IS_TRASHED;
 use crate::storage::volumes::{has_content, is_out_of_reach};
 use crate::vms::left_behind::{is_temporary, left_behind};
 
@@ -271,7 +272,7 @@ impl Data {
             self.overwritten,
             match change.after.trash_retention_ms() {
                 0 => "The restore replaces the data of these volumes.",
-                _ => "The restore replaces the data of these volumes. Their previous data goes to the trash.",
+                _ => REPLACED_DATA_IS_TRASHED,
             },
         );
         found.add(

@@ -13,12 +13,15 @@ use std::cmp::Reverse;
 use std::collections::{BTreeMap, VecDeque};
 
 use drover_proto::space::Space;
-use drover_proto::trash;
 use drover_proto::v1::{PoolStatus, StoredTrashEntry, TrashKind};
 
 use crate::state::State;
 use crate::state::trash::TrashBy;
 use crate::storage::volumes::has_content;
+
+/// The message of the side effect of a restore, in a cluster with a trash.
+pub const REPLACED_DATA_IS_TRASHED: &str =
+    "The restore replaces the data of these volumes. Their previous data goes to the trash.";
 
 /// The entries whose retention time has passed at `now_ms`, oldest first.
 pub fn expired(state: &State, now_ms: u64) -> impl Iterator<Item = u64> {
@@ -48,10 +51,16 @@ pub fn data_of(state: &State, number: u64) -> Option<(String, u64)> {
     Some((volume.stored_as().to_owned(), volume.content_id))
 }
 
-/// The entries to give up in a pool that is about to lose another `expected_bytes`: none if it keeps its margin, and
-/// otherwise at least `count_min`.
-pub fn for_space(state: &State, pool: &PoolStatus, expected_bytes: u64, count_min: usize) -> Vec<u64> {
-    let missing_bytes = trash::missing_bytes(pool, expected_bytes);
+/// The most that the trash can free in the pool, in bytes.
+pub fn bytes_in(state: &State, pool: &str) -> u64 {
+    with_data(state, pool)
+        .into_iter()
+        .map(size_bytes)
+        .fold(0, u64::saturating_add)
+}
+
+/// The entries to give up in a pool that lacks `missing_bytes`: none for 0, and otherwise at least `count_min`.
+pub fn for_space(state: &State, pool: &PoolStatus, missing_bytes: u64, count_min: usize) -> Vec<u64> {
     if missing_bytes == 0 {
         return Vec::new();
     }

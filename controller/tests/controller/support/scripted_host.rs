@@ -19,6 +19,8 @@ pub struct Host {
     pub is_silent: bool,
     /// Whether the host commits migrations and begins restores.
     pub completes: bool,
+    /// The status of its pools in each heartbeat.
+    pub pools: Vec<v1::PoolStatus>,
     /// The desired state that the host last received.
     pub desired: v1::HostDesired,
     fleet: FleetClient<Channel>,
@@ -44,6 +46,7 @@ impl Host {
             spec,
             is_silent: false,
             completes: true,
+            pools: Vec::new(),
             desired: v1::HostDesired::default(),
             fleet: FleetClient::new(channel_to(files, 0, &credentials)),
             reported: BTreeSet::new(),
@@ -80,6 +83,7 @@ impl Host {
             host: host.clone(),
             boot_id: self.spec.boot_id.clone(),
             installation: self.spec.installation.clone(),
+            pools: self.pools.clone(),
             ..Default::default()
         };
         let answer = self.fleet.heartbeat(beat).await;

@@ -150,3 +150,38 @@ async fn quota_error_shows_only_the_teams_own_quota() {
         "{fault}"
     );
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn team_is_told_when_the_trash_will_not_keep_its_data() {
+    let mut t = Teams::start().await;
+    let warned = |effects: Vec<v1::SideEffect>| {
+        let warning = effects
+            .into_iter()
+            .find(|effect| effect.message.contains("short of space"));
+        warning.map(|effect| effect.subjects).unwrap_or_default()
+    };
+    for (name, free_percent, subjects) in [("roomy", 50u64, &[][..]), ("tight", 5, &["volume/tight"])] {
+        let pool = message!(PoolStatus {
+            name: "default",
+            size_bytes: 100u64 << 30,
+            free_bytes: free_percent << 30
+        });
+        t.hosts[0].pools = vec![pool];
+        t.hosts[0].work().await;
+        t.ada::<rpc::CreateVolume>(create(name, 1)).await.unwrap();
+        let deleted = t.ada::<rpc::DeleteVolume>(delete(name, true)).await.unwrap();
+        assert_eq!(warned(deleted.side_effects), subjects);
+    }
+
+    t.ada::<rpc::StopVm>(message!(StopVmRequest { name: "web" }))
+        .await
+        .unwrap();
+    t.settle(|state| state.vm("web").is_some_and(|vm| vm.state() == VmState::Stopped))
+        .await;
+    let restore = message!(RestoreVmRequest {
+        vm: "web",
+        snapshot: "web-snap"
+    });
+    let restored = t.ada::<rpc::RestoreVm>(restore).await.unwrap();
+    assert_eq!(warned(restored.side_effects), ["volume/web-data"]);
+}

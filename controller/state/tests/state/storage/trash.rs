@@ -385,7 +385,7 @@ fn full_pool_takes_the_oldest_entries_of_the_largest_holder_first() {
             free_bytes: free_gib * GIB,
             ..PoolStatus::default()
         };
-        trash_space::for_space(&c.state, &pool, 0, 1)
+        trash_space::for_space(&c.state, &pool, drover_proto::trash::missing_bytes(&pool, 0), 1)
     };
     assert_eq!(
         [100, 99, 70, 0].map(|free| chosen(&c, free)),
