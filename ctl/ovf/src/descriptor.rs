@@ -56,7 +56,7 @@ pub fn read_machine(descriptor: &[u8], choice: Choice<'_>) -> Result<Machine> {
 pub fn read_definition(descriptor: &[u8], choice: Choice<'_>) -> Result<Definition> {
     let text = match drover_text::decode(descriptor) {
         Ok(text) => text,
-        Err(error) => refuse!("the descriptor cannot be read: {error}"),
+        Err(error) => refuse!("the descriptor cannot be read: {error}, or name an OVA or OVF file"),
     };
     let document = xml::parse(&text)?;
     let envelope = document.root_element();
