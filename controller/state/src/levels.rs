@@ -24,8 +24,6 @@ pub const BATCHES: u32 = 1;
 pub const CPU_VENDORS: u32 = 1;
 /// Cordon, drain and maintenance of hosts.
 pub const DRAINS: u32 = 1;
-/// Placement rules, host labels, removal of hosts, and the cluster policy.
-pub const PLACEMENT_RULES: u32 = 1;
 /// Receipts contain the time for flushing disks.
 pub const FLUSHES: u32 = 1;
 /// Agents have installation ids, so that a reinstalled one is recognized.
@@ -101,7 +99,7 @@ pub const LOST_SHUTDOWNS: u32 = 2;
 /// The CPU profile `cluster`, which is the default.
 pub const CLUSTER_CPUS: u32 = 2;
 
-/// Guests in NAT networks are configured by DHCP, and the error for a host without tunnels says how to fix it.
+/// Guests in NAT networks are configured by DHCP.
 pub const NAT_DEFAULTS: u32 = 2;
 
 /// VMs have UUIDs, by which their snapshots, migrations and events refer to them. A snapshot prevents the deletion of
@@ -186,28 +184,14 @@ pub const ROUTE_TIMES: u32 = 3;
 /// Migration policies of the cluster and of VMs. Drains and evacuations throttle.
 pub const MIGRATION_POLICIES: u32 = 3;
 
-/// Receipts contain a breakdown of the commit time, and the link's round-trip time.
-pub const RECEIPT_DETAILS: u32 = 3;
-
-/// The forecast in a migration's record has ranges and inputs.
-pub const FORECAST_RANGES: u32 = 3;
-
 /// A post-copy records that its source has ended, so that its target does not wait for a new connection.
 pub const ENDED_SOURCES: u32 = 3;
 
 /// A VM that is lost during a post-copy may fail over into the capacity reserved for it on the source.
 pub const FAILOVER_TO_SOURCES: u32 = 3;
 
-/// The event for a failed post-copy includes the reason.
-pub const POST_COPY_REASONS: u32 = 3;
-
 /// Reasons and events have typed arguments. [`crate::prepare_messages`] removes them from commands below this level.
 pub const TYPED_REASONS: u32 = 3;
-
-/// A host tests a volume's new size before the resize is committed, and pools have a maximum file size.
-pub const GROWTH_TRIALS: u32 = 3;
-/// If a pending detach blocks a snapshot, the error advises repeating the detach. Errors are replicated state.
-pub(crate) const DETACH_REMEDY: u32 = 3;
 
 /// The volumes of a clone get unused names within the length limit.
 pub const CLONE_VOLUME_NAMES: u32 = 3;
@@ -261,8 +245,6 @@ pub const IO_LIMITS: u32 = 3;
 
 /// Firewall policies. Hosts report whether they support them, and the newer options of NICs and networks.
 pub const FIREWALL: u32 = 3;
-/// The error for a list or an address range in a firewall rule names its remedy.
-pub(crate) const FIREWALL_LISTS: u32 = 4;
 
 /// Firewall rules may have the peer `connect`.
 pub const CONNECT_PEERS: u32 = 4;
@@ -290,9 +272,6 @@ pub const KEPT_DATA: u32 = 4;
 
 /// A restore or an attachment of a backup that has failed or was cancelled is withdrawn, so that it cannot continue later.
 pub const FINAL_FAILURES: u32 = 5;
-
-/// The disks of a snapshot can be restored without its memory, and the errors of a restore advise that.
-pub const DISK_RESTORES: u32 = 5;
 
 /// Deleted VMs and volumes, and the disks that a restore replaces, stay in a trash.
 pub const TRASH: u32 = drover_proto::trash::FEATURE_LEVEL;
@@ -374,9 +353,6 @@ pub const REPORTED_RUNS: u32 = 5;
 
 /// A VM that a restored cluster creates from a host's report regains the snapshots, migrations and backups of its UUID.
 pub const ADOPTED_REFERENCES: u32 = 5;
-
-/// The refusal of a VM that lacks its team's label names the label.
-pub const LABEL_HINTS: u32 = 4;
 
 /// Backups include a disk until the guest has released it, and attaching that disk again withdraws its detach.
 pub const PENDING_DETACHES: u32 = 5;

@@ -12,7 +12,6 @@ use super::permissions::Permissions;
 use super::scope::Scope;
 use super::targets::Target;
 use super::tokens::recheck_token;
-use crate::levels::LABEL_HINTS;
 use crate::limits::LABELS_MAX;
 use crate::state::State;
 
@@ -93,7 +92,7 @@ impl Principal<'_> {
             Scope::Visible => denied(""),
             Scope::Vms(targets) => targets.into_iter().try_for_each(|target| {
                 if !self.reaches(&target, if target.needs_all { least } else { Role::Viewer }) {
-                    return Err(self.refusal_of(state, target, least));
+                    return Err(self.refusal_of(target, least));
                 }
                 if !self.reaches(&target, least) {
                     return denied(" for this VM");
@@ -104,7 +103,7 @@ impl Principal<'_> {
     }
 
     /// The target's refusal. For a VM that gets new labels, it names those for which the caller has the role `least`.
-    fn refusal_of(&self, state: &State, target: Target<'_>, least: Role) -> ApiError {
+    fn refusal_of(&self, target: Target<'_>, least: Role) -> ApiError {
         let mut labels: Vec<String> = self
             .permissions
             .roles()
@@ -113,7 +112,7 @@ impl Principal<'_> {
             .collect();
         labels.retain(|label| self.permissions.may(least, Some(std::slice::from_ref(label))));
         let refusal = target.refusal;
-        if target.labels_before.is_none() || labels.is_empty() || state.feature_level() < LABEL_HINTS {
+        if target.labels_before.is_none() || labels.is_empty() {
             return refusal;
         }
         let message = text![&refusal, "; give it the label ", labels.join(" or ")];

@@ -14,7 +14,7 @@ use drover_proto::{ApiError, Code};
 use super::images::is_for_all_teams;
 use super::publications::{is_for, published};
 use crate::hosts::host_name;
-use crate::levels::{OPERATIONS, PENDING_DETACHES, PUBLICATIONS, PUBLISHED_IMAGES, SAFE_RESTORES};
+use crate::levels::{OPERATIONS, PENDING_DETACHES, PUBLISHED_IMAGES, SAFE_RESTORES};
 use crate::operations::operation_not_found;
 use crate::requests::labels::labels_of;
 use crate::scheduling::affinity::group_members;
@@ -204,11 +204,8 @@ pub(super) fn private_image<'a>(state: &'a State, field: &str, name: &str) -> Op
     }
     let refusal = if is_open {
         hidden(Code::ImageNotFound, field, name)
-    } else if state.feature_level() >= PUBLICATIONS {
-        let message = "no image of this name is published to your team; see `ctl image list`, or ask an administrator for `ctl publication add image NAME` or `ctl cluster set --team-images on`";
-        denied(field, message)
     } else {
-        let message = "teams cannot create volumes from images; an administrator can allow it with `ctl cluster set --team-images on`";
+        let message = "no image of this name is published to your team; see `ctl image list`, or ask an administrator for `ctl publication add image NAME` or `ctl cluster set --team-images on`";
         denied(field, message)
     };
     Some(or_published(

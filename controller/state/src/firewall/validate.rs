@@ -9,7 +9,7 @@ use drover_proto::{ApiError, Code};
 use prost::Message;
 
 use crate::fields::{self, invalid, quoted};
-use crate::levels::{CONNECT_PEERS, FIREWALL_LISTS};
+use crate::levels::CONNECT_PEERS;
 use crate::state::State;
 use crate::state::firewall_policies::peers_in;
 
@@ -36,10 +36,8 @@ pub(crate) fn checked_policy(
     }
     let (count, split) = (rules_of(asked).count(), "split the policy");
     check_limit("policy", count, RULES_MAX, "rules in one policy", split)?;
-    if state.feature_level() >= FIREWALL_LISTS {
-        check_single_values("policy.inbound", asked.inbound.as_ref())?;
-        check_single_values("policy.outbound", asked.outbound.as_ref())?;
-    }
+    check_single_values("policy.inbound", asked.inbound.as_ref())?;
+    check_single_values("policy.outbound", asked.outbound.as_ref())?;
     let policy = FirewallPolicy {
         name: asked.name.clone(),
         vms,

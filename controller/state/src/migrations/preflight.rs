@@ -11,7 +11,7 @@ use drover_proto::{ApiError, Code, text};
 use crate::fields::quoted;
 use crate::hosts::cluster_shutdown::check_not_shut_down;
 use crate::hosts::has_pool;
-use crate::levels::{FOLLOWING_VOLUMES, KVM_CPUS, QUARANTINED_TARGETS};
+use crate::levels::{KVM_CPUS, QUARANTINED_TARGETS};
 use crate::migrations::migration_policy::{options_of, requested_policy};
 use crate::migrations::moving_disks::{Selection, moving_disks};
 use crate::migrations::recent_times::set_times;
@@ -206,9 +206,9 @@ fn check_running(state: &State, vm: &Vm, plan: &PlanMigration) -> Result<String,
         return Ok(format!("{name} is running on {}", host_of(vm)));
     }
     let mut right = "only a running VM can be migrated".to_owned();
-    if state.feature_level() >= FOLLOWING_VOLUMES && !plan.upgrade && !occupies(vm) {
+    if !plan.upgrade && !occupies(vm) {
         right += &format!(
-            " live; a current `ctl` moves its volumes instead, with `ctl migrate {name} HOST` (REST: `POST /vms/{name}/move`)"
+            " live; move its volumes instead, with `ctl migrate {name} HOST` (REST: `POST /vms/{name}/move`)"
         );
     }
     Err(wrong_vm_state(name, vm, &right))

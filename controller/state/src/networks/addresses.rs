@@ -16,7 +16,7 @@ use drover_proto::v1::{Host, Network, NetworkKind, Vm, VmNic, VmSpec};
 use drover_proto::{ApiError, Code, text};
 
 use crate::fields::{check_size, invalid, name, normalize_list, quoted};
-use crate::levels::{ADDRESS_CHANGES, NAMED_ADDRESSES, NETWORK_OPTIONS, NETWORKS};
+use crate::levels::{ADDRESS_CHANGES, NAMED_ADDRESSES, NETWORKS};
 use crate::limits::{NICS_MAX, SUBNET_PREFIXES};
 use crate::state::digest::digest;
 use crate::state::index::{By, VmBy};
@@ -614,7 +614,7 @@ fn requested_macs(state: &State, spec: &VmSpec, of_snapshot: bool) -> Result<BTr
     {
         let other = mac_user(state, &spec.name, &nic.mac).map(|other| Text::vm(&other.name, &other.uuid));
         if let Some(other) = other.or((!given.insert(nic.mac.clone())).then(|| Text::from(&spec.name))) {
-            let remedy = if of_snapshot && state.feature_level >= NETWORK_OPTIONS {
+            let remedy = if of_snapshot {
                 "; restore a clone with `--new-addresses`, which adds new NICs"
             } else {
                 "; omit it to get a free one"
@@ -648,7 +648,6 @@ fn address_in_use(state: &State, vm: &str, network: &Network, ip: Ipv4Addr, of_s
         .find(|(used, user)| *used == u64::from(ip.to_bits()) && *user != vm);
     if let Some(user) = user.and_then(|(_, user)| state.vm(user)).map(spec_of)
         && of_snapshot
-        && state.feature_level >= NETWORK_OPTIONS
     {
         let message = text![
             format!("the address {ip} is used by VM "),

@@ -19,7 +19,7 @@ use drover_proto::{ApiError, Code};
 
 use crate::fields::{check_count, check_range, check_size, invalid, name, quoted};
 use crate::hosts::offers;
-use crate::levels::{NAT_DEFAULTS, NETWORK_OPTIONS, NETWORKS};
+use crate::levels::{NETWORK_OPTIONS, NETWORKS};
 use crate::limits::{
     DNS_MAX, EXCLUDED_MAX, HOST_NETWORKS_MAX, MTU_MAX, MTU_MIN, MTU_VXLAN_OVERHEAD, POST_COPY_CHARS_MAX,
     SUBNET_PREFIXES, VLAN_MAX, VNI_MAX, VXLAN_PORT,
@@ -303,7 +303,7 @@ pub(crate) fn check_networks(state: &State, spec: &VmSpec, host: &Host) -> Resul
             continue;
         }
         let status = host.spec.as_ref().map_or("", |spec| spec.networking.as_str());
-        let lacks_tunnels = network.kind() == NetworkKind::Vxlan && state.feature_level() >= NAT_DEFAULTS;
+        let lacks_tunnels = network.kind() == NetworkKind::Vxlan;
         let why = match status {
             "" | "ok" if lacks_tunnels => ": run `ctl host enable-tunnels` on the host".to_owned(),
             "" | "ok" => String::new(),

@@ -12,7 +12,6 @@ use drover_proto::{ApiError, Code, text};
 
 use super::conflicts::{
     being_restored, check_name_not_restored, check_not_being_copied, check_not_being_restored,
-    disk_restore_refusal,
 };
 use super::kinds::{SNAPSHOT_DELETION, SNAPSHOT_MOVE};
 use super::table::{id_of, is_background};
@@ -222,17 +221,11 @@ fn can_cause(operation: &StoredOperation, code: Code) -> bool {
 
 /// Adds the IDs of the operations on the command's objects to its refusal, unless the refusal names them already.
 pub(crate) fn with_operation_ids(state: &State, command: &Command, fault: ApiError) -> ApiError {
-    if state.feature_level < ALL_CONFLICTS || !BUSY.contains(&fault.code) {
+    if !BUSY.contains(&fault.code) {
         return fault;
     }
     let needs = command.kind.iter().flat_map(|kind| needs(state, kind));
     let subjects: Vec<String> = needs.flat_map(|need| subjects(state, need)).collect();
-    // The conflict table does not know the feature level, and must keep the wording of released levels.
-    let reworded = |subject: &String| disk_restore_refusal(state.vm(subject.strip_prefix("vm/")?)?);
-    let fault = match subjects.iter().find_map(reworded) {
-        Some(refusal) if refusal.code == fault.code => refusal.field(fault.field),
-        _ => fault,
-    };
     let operations = subjects.iter().flat_map(|subject| state.operations_on(subject));
     let mut ids: BTreeSet<String> = operations
         .filter(|found| can_cause(found, fault.code))

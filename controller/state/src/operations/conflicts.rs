@@ -7,12 +7,10 @@
 use drover_proto::v1::{BackupTask, Snapshot, Vm, VmDevice, VmDeviceState, VmDisk, VmState, Volume};
 use drover_proto::{ApiError, Code, text};
 
-use crate::levels::DETACH_REMEDY;
 use crate::reasons::vm_name;
 use crate::state::backups::{MAINTAIN_STEP, TAKE_STEP, TaskBy};
 use crate::state::index::{By, READS_VOLUMES_TASK};
 use crate::state::{State, spec_of};
-use crate::storage::disk_snapshots::disk_restore_of;
 use crate::vms::restore_waits::check_runs_nowhere_else;
 use crate::vms::uuid::uuid_of;
 
@@ -51,8 +49,8 @@ pub(crate) enum Intent<'a> {
     Snapshot,
     /// Taking a snapshot of a stopped VM.
     SnapshotStopped,
-    /// Recording the devices of a running VM in its snapshot, at this feature level.
-    SnapshotDevices(u32),
+    /// Recording the devices of a running VM in its snapshot.
+    SnapshotDevices,
     /// Reading the disks for a backup.
     BackUp,
     /// Attaching disks once a migration or snapshot in progress has finished.
@@ -104,7 +102,7 @@ impl Intent<'_> {
             | Self::RestoreClone
             | Self::ExportDisk => &[Restore],
             Self::SnapshotStopped | Self::MoveDisk => &[Restore, UnknownRun],
-            Self::SnapshotDevices(_) | Self::MigrateDisk => &[DeviceChange],
+            Self::SnapshotDevices | Self::MigrateDisk => &[DeviceChange],
             Self::UseVolume => &[Import, Move],
             Self::ReleaseVolume => &[Move],
             Self::Rename => &[Deletion, Migration, Snapshot, Restore, Import, Move, UnknownRun],
@@ -209,7 +207,7 @@ impl Busy for Vm {
             Activity::Migration => check_no_migration(intent, field, self),
             Activity::Snapshot => check_no_snapshot(field, self),
             Activity::Restore => check_not_restoring(intent, field, self),
-            Activity::DeviceChange => check_no_device_change(intent, field, self),
+            Activity::DeviceChange => check_no_device_change(field, self),
             Activity::UnknownRun => check_runs_nowhere_else(field, self),
             Activity::Import | Activity::Move => Ok(()),
         }
@@ -292,6 +290,8 @@ fn check_no_restore(field: &str, vm: &Vm) -> Result<(), ApiError> {
     let Some(restore) = &vm.restore else { return Ok(()) };
     let name = vm_name(vm);
     let remedy = match restore.clone {
+        // A restore without memory starts no VM.
+        _ if restore.disks_only => text!["wait for the restore, or cancel it"],
         true if !vm.desired_running || vm.state() == VmState::Failed => {
             text!["continue with `ctl vm start ", &name, "`, or delete the VM"]
         }
@@ -308,13 +308,6 @@ fn check_no_restore(field: &str, vm: &Vm) -> Result<(), ApiError> {
     Err(ApiError::typed(Code::RestoreActive, message).field(field))
 }
 
-/// The refusal for a VM whose disks are being restored from a snapshot without memory. Such a restore starts no VM.
-pub(super) fn disk_restore_refusal(vm: &Vm) -> Option<ApiError> {
-    let id = &disk_restore_of(vm)?.snapshot;
-    let rest = format!(" is being restored from snapshot {id}; wait for the restore, or cancel it");
-    Some(ApiError::typed(Code::RestoreActive, text![vm_name(vm), rest]))
-}
-
 fn check_not_restoring(intent: Intent<'_>, field: &str, vm: &Vm) -> Result<(), ApiError> {
     match intent {
         Intent::ChangeNextRun(settings) if vm.restore.is_some() => {
@@ -328,19 +321,13 @@ fn check_not_restoring(intent: Intent<'_>, field: &str, vm: &Vm) -> Result<(), A
     }
 }
 
-fn check_no_device_change(intent: Intent<'_>, field: &str, vm: &Vm) -> Result<(), ApiError> {
+fn check_no_device_change(field: &str, vm: &Vm) -> Result<(), ApiError> {
     let Some(what) = pending_device_change(vm) else {
         return Ok(());
     };
     let name = &spec_of(vm).name;
-    let remedy = match intent {
-        Intent::SnapshotDevices(level) if level < DETACH_REMEDY => "restart the VM",
-        _ => {
-            "repeat a pending detach to ask the guest again; a guest without a driver for hot-unplug needs a restart"
-        }
-    };
     let message = format!(
-        "{what} is being attached to {name} or detached from it; wait until this is complete, or {remedy}"
+        "{what} is being attached to {name} or detached from it; wait until this is complete, or repeat a pending detach to ask the guest again; a guest without a driver for hot-unplug needs a restart"
     );
     Err(ApiError::new(Code::DeviceBusy, message).field(field))
 }

@@ -196,8 +196,9 @@ fn no_suitable_host<'a>(
     spec: &VmSpec,
     refusals: impl Iterator<Item = (&'a str, ApiError)>,
 ) -> ApiError {
+    let unit = if spec.vcpus == 1 { "vCPU" } else { "vCPUs" };
     let introduction = format!(
-        "no suitable host for {} ({} vCPUs, {} MiB): ",
+        "no suitable host for {} ({} {unit}, {} MiB): ",
         spec.name, spec.vcpus, spec.memory_mib
     );
     let obstacles = refusals

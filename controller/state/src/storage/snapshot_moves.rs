@@ -113,7 +113,7 @@ pub(crate) fn check_not_read(state: &State, snapshot: &Snapshot) -> Result<(), A
     let Some(vm) = restoring.find(|vm| occupies(vm) || has_job(vm)) else {
         return Ok(());
     };
-    let until = match has_job(vm) && state.feature_level >= crate::levels::ALL_CONFLICTS {
+    let until = match has_job(vm) {
         true => "this is complete",
         false => "it has started",
     };

@@ -11,7 +11,6 @@ use drover_proto::{ApiError, Code, text};
 
 use crate::fields::{self, quoted};
 use crate::hosts::{has_pool, host_name};
-use crate::levels::IMAGE_PROBLEMS;
 use crate::limits::VOLUME_BYTES_UNIT;
 use crate::operations::conflicts::{Intent, check_free, check_no_operation, check_not_being_copied};
 use crate::reasons::{unsuitable, vm_name};
@@ -152,16 +151,10 @@ pub(crate) fn resolve_image(state: &State, volume: &Volume) -> Result<ImageConte
         });
         if let Some((host, image)) = other {
             let host = host_name(host);
-            // Errors are stored in the replicated state, so the text must match that of older controllers.
-            let message = match state.feature_level() >= IMAGE_PROBLEMS {
-                true => format!(
-                    "image {named} on {host} is not a disk image; {}",
-                    instead_of_disk(image)
-                ),
-                false => format!(
-                    "{FIELD} is {named}, which on {host} is no content of a disk; `ctl image list` says what it is"
-                ),
-            };
+            let message = format!(
+                "image {named} on {host} is not a disk image; {}",
+                instead_of_disk(image)
+            );
             return Err(ApiError::new(Code::ImageUnusable, message).field(FIELD));
         }
         let message = format!(

@@ -441,7 +441,7 @@ fn cordon_reason_text_does_not_affect_the_reported_cause() {
     );
     assert_eq!(
         shown(&state, &fault),
-        "no suitable host for web (1 vCPUs, 64 MiB): host cordoned"
+        "no suitable host for web (1 vCPU, 64 MiB): host cordoned"
     );
 }
 

@@ -259,7 +259,7 @@ fn not_replaceable(vm: &str, volume: &str) -> ApiError {
 /// Extends a quota's refusal, which advises deleting volumes, with a warning about those that the deleted VM has left.
 fn with_kept_volumes(state: &State, saved: &Saved, fault: ApiError) -> ApiError {
     let is_deleted = state.vm_with_uuid(&saved.backup.uuid).is_none();
-    if fault.code != Code::QuotaExceeded || !is_deleted || state.feature_level < BACKUP_HEALTH {
+    if fault.code != Code::QuotaExceeded || !is_deleted {
         return fault;
     }
     let kept = saved.vm.volumes.iter().filter(|then| {

@@ -11,7 +11,6 @@ use crate::apply::{Applied, Tx, applied, reason};
 use crate::fields::{invalid, listed};
 use crate::hosts::cluster_shutdown::{Step, progress, step_at};
 use crate::hosts::{drain_phase, host_name};
-use crate::levels::WITNESSES;
 use crate::limits::{SHUTDOWN_MS, SHUTDOWN_MS_MAX};
 use crate::reasons::stored;
 use crate::vms::checks::{awaits_first_report, has_reason};
@@ -92,7 +91,7 @@ impl Tx<'_> {
                 "all guests have stopped, but powering off interrupts these operations: {copying}"
             );
         }
-        if left == 0 || self.state.feature_level < WITNESSES {
+        if left == 0 {
             return "no VM runs on a host that is up: the machines can be powered off".to_owned();
         }
         format!(

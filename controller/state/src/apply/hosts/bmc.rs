@@ -202,7 +202,7 @@ impl Tx<'_> {
         if let Some(why) = &end.reason {
             let mut message = format!("{name} could not be switched off: {}", bounded(why).message);
             let must_stay_on = why.code == Code::ControllerNeeded.as_str();
-            if !(must_stay_on && self.state.feature_level >= SELECTIVE_FENCING) {
+            if !must_stay_on {
                 message = format!("{message}. After it is off, run `ctl host confirm-off {name}`");
             }
             self.host_event("host.not_switched_off", name, message);

@@ -24,7 +24,7 @@ use crate::apply::vms::restarts::explain_restart;
 use crate::apply::{Applied, Tx, bounded, reason};
 use crate::fields::{self, invalid, quoted};
 use crate::hosts::{drain_phase, is_own_drain};
-use crate::levels::{ALL_CONFLICTS, DEPARTURES, DRAINS_YIELD, HOST_DATA};
+use crate::levels::{ALL_CONFLICTS, DEPARTURES, DRAINS_YIELD};
 use crate::limits::{DRAIN_MS_MAX, SHUTDOWN_MS};
 use crate::networks::gateway_choice::{drain_warning, unreported_drain_warning};
 use crate::scheduling::cordons::drains_data;
@@ -367,10 +367,7 @@ impl Tx<'_> {
             true => "Ceph was not asked whether it needs the host",
             false => "it is safe to switch it off or to reboot it",
         };
-        let data = match state.feature_level >= HOST_DATA {
-            true => describe_data_on(state, name),
-            false => String::new(),
-        };
+        let data = describe_data_on(state, name);
         let mut message = match &why {
             None if !data.is_empty() => {
                 format!("{name} is drained: {verdict}, but it still has {data}")

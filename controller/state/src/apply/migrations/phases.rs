@@ -23,8 +23,7 @@ use drover_proto::{ApiError, Code, LOCAL_ADDR, text};
 use crate::apply::{Applied, Effect, Tx, bounded, reason};
 use crate::fields::quoted;
 use crate::levels::{
-    CORDONED_SOURCES, ENDED_SOURCES, FAILOVER, FLUSHES, GUEST_DEVICES, INDEXED_HISTORY,
-    OPTIONAL_CPU_FEATURES, POST_COPY_REASONS,
+    CORDONED_SOURCES, ENDED_SOURCES, FAILOVER, FLUSHES, GUEST_DEVICES, INDEXED_HISTORY, OPTIONAL_CPU_FEATURES,
 };
 use crate::limits::{MIGRATIONS_ENDED_MAX, RECENT_MOVES_MAX};
 use crate::migrations::moving_disks::Selection;
@@ -447,11 +446,11 @@ impl Tx<'_> {
         let way = route(&migration.from, &migration.to);
         let message: Text = match (blackout_us, &migration.reason) {
             (Some(us), _) => format!("{}: {way}, blackout {us} us", migration.vm).into(),
-            (None, Some(why)) if level >= POST_COPY_REASONS => text![
+            (None, Some(why)) => text![
                 format!("{}: {way}, ended before all pages had arrived: ", migration.vm),
                 with_code(why)
             ],
-            (None, _) => format!("{}: {way}, no receipt", migration.vm).into(),
+            (None, None) => format!("{}: {way}, no receipt", migration.vm).into(),
         };
         self.migration_event("done", id, message);
         self.ended(id);

@@ -27,9 +27,6 @@ use crate::state::dependents::check_volume_resizable;
 use crate::state::{State, snapshot_number, specs_of};
 use crate::storage::growth::{check_fits, check_users_idle, is_oversized};
 
-/// The first feature level at which events give sizes in MiB. Gated because events are replicated state.
-const EVENT_SIZES_IN_MIB: u32 = 1;
-
 impl Tx<'_> {
     pub(crate) fn resize_volume(&mut self, resize: &ResizeVolume) -> Applied {
         let (name, bytes) = (&resize.name, resize.size_bytes);
@@ -52,10 +49,7 @@ impl Tx<'_> {
             return Ok(self.record_volume("volume.resizing", volume, message));
         }
         set_size(&mut volume, bytes);
-        let message = match self.state.feature_level() >= EVENT_SIZES_IN_MIB {
-            true => format!("{caller} resized {name} to {} MiB", bytes >> 20),
-            false => format!("{name} has {bytes} bytes now, asked for by {caller}"),
-        };
+        let message = format!("{caller} resized {name} to {} MiB", bytes >> 20);
         Ok(self.record_volume("volume.resized", volume, message))
     }
 

@@ -8,21 +8,16 @@ use drover_proto::{ApiError, Code};
 
 use crate::apply::Tx;
 use crate::fields::listed;
-use crate::levels::TRASH;
 use crate::state::spec_of;
 
 /// Refuses to start a VM that would lack a disk.
-pub(crate) fn check_no_lost_volumes(level: u32, vm: &Vm) -> Result<(), ApiError> {
+pub(crate) fn check_no_lost_volumes(vm: &Vm) -> Result<(), ApiError> {
     let Some(first) = vm.lost_volumes.first() else {
         return Ok(());
     };
     let name = &spec_of(vm).name;
-    let loss = match level >= TRASH {
-        true => "has disks whose volumes were abandoned or deleted",
-        false => "has lost disks with their host",
-    };
     let message = format!(
-        "{name} {loss} ({}); attach a volume of the same name with `ctl vm attach-disk {name} {first}`, or give the disk up with `ctl vm detach-disk {name} {first}`",
+        "{name} has disks whose volumes were abandoned or deleted ({}); attach a volume of the same name with `ctl vm attach-disk {name} {first}`, or give the disk up with `ctl vm detach-disk {name} {first}`",
         listed(&vm.lost_volumes)
     );
     Err(ApiError::new(Code::VolumeNotFound, message).field("name"))
@@ -77,12 +72,9 @@ impl Tx<'_> {
 
     /// Sets the reason of a stopped VM to a message that lists its lost volumes.
     pub(crate) fn explain_lost_volumes(&mut self, name: &str) {
-        let level = self.state.feature_level;
         let vm = self.vm_mut(name);
         if vm.state() == VmState::Stopped {
-            let why = check_no_lost_volumes(level, vm)
-                .err()
-                .map(|fault| fault.to_reason());
+            let why = check_no_lost_volumes(vm).err().map(|fault| fault.to_reason());
             self.set_vm_state(name, VmState::Stopped, why);
         }
     }

@@ -347,7 +347,7 @@ fn snapshot_pool(state: &State, vm: &Vm) -> Result<String, ApiError> {
         };
         return Err(wrong_vm_state(name, vm, needs));
     }
-    check_free(Intent::SnapshotDevices(state.feature_level), "vm", vm)?;
+    check_free(Intent::SnapshotDevices, "vm", vm)?;
     check_no_exports(state, vm)?;
     let writes: Vec<&Volume> = written_volumes(state, vm).collect();
     let host = host_of(vm);

@@ -14,7 +14,7 @@ use super::devices::change_io_limits;
 use super::protection::check_can_protect;
 use crate::apply::{Applied, Tx};
 use crate::fields::{self, quoted};
-use crate::levels::{BOOT_CHOICES, HOST_DATA, LARGE_VMS};
+use crate::levels::{BOOT_CHOICES, HOST_DATA};
 use crate::migrations::migration_policy::changed_policy;
 use crate::operations::conflicts::{Intent, check_free};
 use crate::requests::labels::changed_labels;
@@ -183,7 +183,7 @@ impl Tx<'_> {
         let mut settings = changes_of_next_run(now, spec);
         settings.retain(|setting| !adds_vcpus || *setting != VCPUS);
         if !settings.is_empty() {
-            let explains = occupies(vm) && settings.contains(&VCPUS) && self.state.feature_level >= LARGE_VMS;
+            let explains = occupies(vm) && settings.contains(&VCPUS);
             check_stopped(vm, &settings.join(", ")).map_err(|fault| {
                 if !explains {
                     return fault;

@@ -58,13 +58,7 @@ impl Tx<'_> {
         let Some(why) = spec.and_then(|spec| local_volumes(self.state, spec)) else {
             return;
         };
-        let message = match self.state.feature_level >= LOCAL_POOLS {
-            true => text![name, " cannot fail over: ", why],
-            false => Text::from(format!(
-                "{name} has volumes in a local pool and cannot fail over; `ctl volume move` moves them to a shared pool"
-            )),
-        };
-        self.vm_event(NO_FAILOVER, name, message);
+        self.vm_event(NO_FAILOVER, name, text![name, " cannot fail over: ", why]);
     }
 
     /// Calls [`Self::note_local_disks`] for each VM that uses the moved volume.

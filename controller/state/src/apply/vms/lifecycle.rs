@@ -29,7 +29,7 @@ use crate::apply::storage::lost_volumes::check_no_lost_volumes;
 use crate::apply::{Applied, Tx, bounded, is_permanent, may_restart, reason};
 use crate::fields::{self, listed, quoted};
 use crate::hosts::cluster_shutdown::check_not_shut_down;
-use crate::levels::{ADDRESS_CHANGES, OPERATIONS, SAVED_VOLUME_OWNERS, WITNESSES};
+use crate::levels::{ADDRESS_CHANGES, SAVED_VOLUME_OWNERS};
 use crate::limits::{MODEL_RNG, RESET_INTERVAL_MS, RETIRED_MAX, VMS_MAX};
 use crate::networks::addresses;
 use crate::operations::conflicts::{Intent, check_free, check_not_being_restored};
@@ -134,7 +134,7 @@ impl Tx<'_> {
         check_runs_nowhere_else("name", vm)?;
         check_not_being_restored(self.state, "name", vm)?;
         check_no_cancelled_restore(self.state, vm)?;
-        check_no_lost_volumes(self.state.feature_level, vm)?;
+        check_no_lost_volumes(vm)?;
         let (state, is_desired) = (vm.state(), vm.desired_running);
         self.replace_lost_variables(name)?;
         if is_desired && state != VmState::Failed {
@@ -236,7 +236,7 @@ impl Tx<'_> {
 
     /// Fails the snapshot that is being taken of a VM that was stopped or deleted.
     fn stop_snapshot_of(&mut self, name: &str) {
-        let is_deleted = self.state.feature_level >= OPERATIONS && self.vm_mut(name).deleting;
+        let is_deleted = self.vm_mut(name).deleting;
         let what = if is_deleted { "deleted" } else { "stopped" };
         self.fail_snapshot_of(name, reason(Code::VmStopped, format!("{name} was {what}")));
     }
@@ -430,7 +430,7 @@ impl Tx<'_> {
                     self.cancel_restart_after_drain(name);
                 }
                 let is_forced = |why: &Reason| why.code == Code::ForcedOff.as_str();
-                match self.state.feature_level >= WITNESSES && report.reason.as_ref().is_some_and(is_forced) {
+                match report.reason.as_ref().is_some_and(is_forced) {
                     true => self.finish_run(name, "it was forced off on its host"),
                     false => self.finish_run(name, "the guest shut down"),
                 }

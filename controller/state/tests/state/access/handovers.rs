@@ -227,27 +227,26 @@ fn handover_names_the_data_that_changes_its_readers() {
 }
 
 #[test]
-fn refusal_of_an_unlabelled_vm_names_the_label_from_level_4() {
+fn refusal_of_an_unlabelled_vm_names_the_label() {
     let request = drover_proto::v1::CreateVmRequest {
         spec: Some(vm_spec("vm1")),
         ..Default::default()
     };
-    for (level, end) in [
-        (3, "none of them"),
-        (4, "none of them; give it the label team=db"),
-    ] {
-        let c = crate::recovery::restore::formed_at_level("prod", 1_000, level);
-        let ada = Principal {
-            name: "user/ada",
-            permissions: Permissions::new(&operator("team=db"), &[]),
-            sso_labels: &[],
-            now_ms: c.now_ms,
-        };
-        let scope = || rpc::CreateVm::scope(&request, &c.state);
-        let fault = ada
-            .check(&c.state, "CreateVm", Role::Operator, scope)
-            .unwrap_err();
-        assert!(fault.message.ends_with(end), "{}", fault.message);
-        assert_eq!(fault.field, "spec.labels");
-    }
+    let c = crate::recovery::restore::formed("prod", 1_000);
+    let ada = Principal {
+        name: "user/ada",
+        permissions: Permissions::new(&operator("team=db"), &[]),
+        sso_labels: &[],
+        now_ms: c.now_ms,
+    };
+    let scope = || rpc::CreateVm::scope(&request, &c.state);
+    let fault = ada
+        .check(&c.state, "CreateVm", Role::Operator, scope)
+        .unwrap_err();
+    assert!(
+        fault.message.ends_with("none of them; give it the label team=db"),
+        "{}",
+        fault.message
+    );
+    assert_eq!(fault.field, "spec.labels");
 }

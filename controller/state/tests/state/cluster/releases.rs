@@ -38,13 +38,20 @@ fn recorded(log: &Path) -> State {
     State::decode(&std::fs::read(log.with_extension("state")).unwrap()).unwrap()
 }
 
-/// The lines of an encoded state, without messages for people, which may be reworded.
+/// The lines of an encoded state, without messages for people, which may be reworded. Their details hold positions in
+/// the text, so only their presence counts.
 fn lines(encoded: &[u8]) -> Vec<String> {
     let text = format!("{:#?}", StateSnapshot::decode(encoded).unwrap());
-    let lines = text
-        .lines()
-        .filter(|line| !line.trim_start().starts_with("message: "));
-    lines.map(str::to_owned).collect()
+    let (mut lines, mut rest) = (Vec::new(), text.lines());
+    while let Some(line) = rest.next() {
+        if line.trim_start() == "details: [" {
+            rest.find(|line| line.trim_start() == "],");
+        }
+        if !line.trim_start().starts_with("message: ") {
+            lines.push(line.to_owned());
+        }
+    }
+    lines
 }
 
 fn assert_same(log: &Path, replayed: &[u8], recorded: &[u8]) {

@@ -122,13 +122,8 @@ fn vm_writing_to_a_folder_pool_waits_for_an_immediate_power_cut() {
 
 #[test]
 fn nobody_is_advised_to_switch_off_a_machine_that_the_quorum_needs() {
-    // Released replicas must store the same text.
-    for (level, code, advises) in [
-        (SELECTIVE_FENCING, Code::BmcFailed, true),
-        (SELECTIVE_FENCING, Code::ControllerNeeded, false),
-        (SELECTIVE_FENCING - 1, Code::ControllerNeeded, true),
-    ] {
-        let mut lost = Lost::at(level, &["default"], &[]);
+    for (code, advises) in [(Code::BmcFailed, true), (Code::ControllerNeeded, false)] {
+        let mut lost = Lost::at(SELECTIVE_FENCING, &["default"], &[]);
         lost.c.ok(lost.end(Some(code)));
         let mut events = lost.c.state.events_after(0, usize::MAX);
         let event = events

@@ -3,11 +3,9 @@
 use crate::common::*;
 use drover_proto::v1::command::Kind;
 use drover_proto::v1::{
-    DeleteVolume, HostSpec, Image, PlanMigration, RaiseFeatureLevel, ReportVolumeRequest, ResizeVolume,
-    VmState, VolumeUpdate,
+    DeleteVolume, HostSpec, Image, PlanMigration, ReportVolumeRequest, ResizeVolume, VmState, VolumeUpdate,
 };
 use drover_proto::{ApiError, Code};
-use drover_state::levels::IMAGE_PROBLEMS;
 use drover_state::placement::{self, Purpose};
 use drover_state::preflight::preflight;
 use drover_state::{State, desired};
@@ -302,13 +300,6 @@ fn importing_a_non_disk_image_fails_with_a_remedy() {
     };
     has_images(&mut c, "host1", &[packed]);
     let refused = |c: &mut Cluster, image: &str| c.fault(create_of("d", image, 0)).message;
-    assert_eq!(
-        refused(&mut c, "debian.xz"),
-        "volume.image is \"debian.xz\", which on host1 is no content of a disk; `ctl image list` says what it is"
-    );
-    c.ok(Kind::RaiseFeatureLevel(RaiseFeatureLevel {
-        level: IMAGE_PROBLEMS,
-    }));
     for (image, remedy) in [("debian.xz", "unpack it"), ("probe", "it is a kernel")] {
         let message = refused(&mut c, image);
         assert!(message.contains(remedy), "{message}");

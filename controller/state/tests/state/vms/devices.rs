@@ -231,7 +231,7 @@ fn raise_level(c: &mut Cluster) {
 }
 
 #[test]
-fn resize_event_uses_mib_once_all_controllers_support_it() {
+fn resize_event_gives_the_size_in_mib() {
     let mut c = cluster();
     c.ok(resize("a", 16 * MIB));
     raise_level(&mut c);
@@ -241,10 +241,7 @@ fn resize_event_uses_mib_once_all_controllers_support_it() {
     let messages: Vec<_> = resized.map(|event| event.message.as_str()).collect();
     assert_eq!(
         messages,
-        [
-            "a has 16777216 bytes now, asked for by user/test",
-            "user/test resized a to 32 MiB"
-        ]
+        ["user/test resized a to 16 MiB", "user/test resized a to 32 MiB"]
     );
 }
 

@@ -434,14 +434,12 @@ fn cluster_cannot_be_reinitialized_with_different_id() {
 
 #[test]
 fn forced_off_vm_is_not_reported_as_shut_down() {
-    for (level, why) in [(2, "the guest shut down"), (3, "it was forced off on its host")] {
-        let mut c = Cluster::running();
-        c.ok(Kind::RaiseFeatureLevel(RaiseFeatureLevel { level }));
-        let Kind::ReportVm(mut stopped) = report_failure("host1", "vm1", 1, Code::ForcedOff) else {
-            unreachable!()
-        };
-        stopped.set_state(VmState::Stopped);
-        let events = c.events_of(Kind::ReportVm(stopped));
-        assert!(events.iter().any(|event| event.ends_with(why)), "{events:?}");
-    }
+    let mut c = Cluster::running();
+    let Kind::ReportVm(mut stopped) = report_failure("host1", "vm1", 1, Code::ForcedOff) else {
+        unreachable!()
+    };
+    stopped.set_state(VmState::Stopped);
+    let events = c.events_of(Kind::ReportVm(stopped));
+    let why = "it was forced off on its host";
+    assert!(events.iter().any(|event| event.ends_with(why)), "{events:?}");
 }
