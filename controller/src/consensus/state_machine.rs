@@ -274,7 +274,7 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
                         // Blocks this thread, as a slow command does.
                         pause_point("controller.before_user_command");
                     }
-                    let (answer, effects) = drover_state::apply_with_details(&mut applied.state, &command);
+                    let (answer, effects) = drover_state::apply(&mut applied.state, &command);
                     handle_effects(effects, &mut topics);
                     Answer(Box::new(answer))
                 }

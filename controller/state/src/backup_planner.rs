@@ -141,7 +141,7 @@ fn visit_backups(state: &State, mut visit: impl FnMut(&str, &VmBackups<'_>)) {
     }
 }
 
-/// The due work within the concurrency limits, longest waiting first (by event number), and the problems to announce.
+/// The due work within the concurrency limits, longest waiting first (by the id counter), and the problems to announce.
 fn scan(state: &State, now_ms: u64) -> (Vec<(u64, ScheduleBackup)>, Vec<AnnounceBackupProblems>) {
     let of_stores = state.backup_stores().map(|store| (store.name.as_str(), ""));
     let of_policies = state

@@ -6,6 +6,8 @@
 //!
 //! An older controller would read an unknown entry as an empty one, and its state would diverge. So such entries are
 //! written only after all controllers support them, and a member that finds one anyway stops.
+//!
+//! A gate keeps what `apply` stores for an old log. New wording and new kinds of events need none: see `apply::events`.
 
 use drover_proto::cpu::CLUSTER_PROFILE;
 use drover_proto::firewall::names_connect;
@@ -362,6 +364,9 @@ pub const SAVED_FIREWALLS: u32 = 5;
 
 /// Administrators export the CA and the recovery keys, and the audit log records that.
 pub const KEY_EXPORTS: u32 = 5;
+
+/// Content ids and other ids have a counter of their own, so versions may add different events.
+pub const ID_COUNTER: u32 = 5;
 
 /// The level that a controller needs to apply the command: the highest of its kind, its fields and their values.
 pub fn level_of(kind: &Kind) -> u32 {

@@ -45,9 +45,9 @@ pub use storage::trash_space;
 pub use vms::cloud_input;
 
 pub use apply::{
-    BmcAccess, Effect, PowerChange, PowerOrder, apply, apply_with_details, bmc_access, changed_bmc_system,
-    check_bmc_identity, drain_side_effects, has_disk_problem, into_result, is_disk_locked, is_permanent,
-    known_answer, may_restart, needs_failover, power_orders, refusal, with_field_of_request,
+    BmcAccess, Effect, PowerChange, PowerOrder, apply, bmc_access, changed_bmc_system, check_bmc_identity,
+    drain_side_effects, has_disk_problem, into_result, is_disk_locked, is_permanent, known_answer,
+    may_restart, needs_failover, power_orders, refusal, with_field_of_request,
 };
 pub use desired::grant_scope::GrantScope;
 pub use desired::grants;

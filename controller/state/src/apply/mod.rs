@@ -11,7 +11,9 @@ mod access;
 mod backups;
 mod ceph;
 mod cluster;
+mod events;
 mod hosts;
+mod ids;
 mod migrations;
 mod networks;
 mod notifications;
@@ -30,6 +32,8 @@ pub use vms::availability::{is_disk_locked, is_permanent, may_restart, needs_fai
 pub use vms::changes::with_field_of_request;
 pub use vms::devices::has_disk_problem;
 
+use std::cell::Cell;
+
 use drover_proto::text::{Messages, Text};
 use drover_proto::v1::command::Kind;
 use drover_proto::v1::{
@@ -43,7 +47,7 @@ use crate::access::Principal;
 use crate::desired::touched::{Topic, touched};
 use crate::fields::{self, check_size};
 use crate::levels::TYPED_REASONS;
-use crate::limits::{EVENTS_MAX, REASON_BYTES_MAX, REQUEST_ID_BYTES_MAX, REQUESTS_MAX};
+use crate::limits::{REASON_BYTES_MAX, REQUEST_ID_BYTES_MAX, REQUESTS_MAX};
 use crate::operations::command_conflicts::check_command;
 use crate::reasons;
 use crate::requests::revision::check_revision;
@@ -52,7 +56,6 @@ use crate::state::State;
 use crate::state::digest::digest;
 use crate::state::stored_response::StoredResponse;
 use crate::vms::cloud::without_secrets;
-use crate::vms::uuid::uuid_of;
 
 /// A side effect of a command, for logs and caches. A replica may ignore it.
 #[derive(Clone, Debug, PartialEq)]
@@ -69,15 +72,6 @@ pub enum Effect {
 
 /// Applies one log entry. Never fails: a refusal is a response (see [`into_result`]).
 pub fn apply(state: &mut State, command: &Command) -> (CommandResponse, Vec<Effect>) {
-    let (mut response, effects) = apply_with_details(state, command);
-    if state.feature_level < TYPED_REASONS {
-        response.remove_details();
-    }
-    (response, effects)
-}
-
-/// Like [`apply`], but errors keep their typed details. Below [`TYPED_REASONS`], replayed responses have none.
-pub fn apply_with_details(state: &mut State, command: &Command) -> (CommandResponse, Vec<Effect>) {
     let before = state.clone();
     let (response, mut effects) = apply_all(state, command);
     for topic in touched(&before, state) {
@@ -114,6 +108,7 @@ fn apply_all(state: &mut State, command: &Command) -> (CommandResponse, Vec<Effe
 }
 
 fn apply_one(state: &mut State, command: &Command) -> (CommandResponse, Vec<Effect>) {
+    let ids_taken = Cell::new(0);
     let mut tx = Tx {
         now_ms: state.time_at(command.now_ms),
         state,
@@ -122,6 +117,7 @@ fn apply_one(state: &mut State, command: &Command) -> (CommandResponse, Vec<Effe
         in_use: &command.in_use,
         principal: None,
         is_clean_up: false,
+        ids_taken: &ids_taken,
         effects: Vec::new(),
     };
     let admitted = match known_answer(tx.state, command) {
@@ -138,12 +134,14 @@ fn apply_one(state: &mut State, command: &Command) -> (CommandResponse, Vec<Effe
                 .check_unchanged(command)
                 .and_then(|()| tx.with_failover_event(command))
                 .inspect(|_| tx.note_decision(command.kind.as_ref()))
+                .inspect_err(|_| ids_taken.set(0))
                 .unwrap_or_else(|fault| refusal(&fault));
             tx.update_gateways(command.kind.as_ref());
             tx.update_own_host_vms(&facts, &mut response);
             if let Some(before) = before.filter(|_| response.error.is_none()) {
                 tx.note_user_effects(&before, command, &mut response);
             }
+            tx.state.last_id += ids_taken.get();
             remember(tx.state, command, &response);
             response
         }
@@ -277,6 +275,8 @@ struct Tx<'a> {
     principal: Option<Principal<'a>>,
     /// Whether an operation removes its own objects, without the credentials of its user.
     is_clean_up: bool,
+    /// How many values the command has taken from the counter in `ids`. Checks take them too, so they count only on success.
+    ids_taken: &'a Cell<u64>,
     effects: Vec<Effect>,
 }
 
@@ -328,39 +328,6 @@ impl Tx<'_> {
     fn proposed(&self, why: &Reason) -> Reason {
         let why = bounded(why);
         self.stored(Text::from(&why).into_reason(&why.code))
-    }
-
-    fn event(&mut self, kind: &str, subject: String, message: impl Into<Text>) {
-        let message: Text = message.into();
-        let (message, mut details) = message.encode();
-        if self.state.feature_level < TYPED_REASONS {
-            details = Vec::new();
-        }
-        let vm = subject.strip_prefix("vm/").and_then(|name| self.state.vm(name));
-        let event = Event {
-            vm_uuid: vm.map_or("", uuid_of).to_owned(),
-            seq: self.state.next_event,
-            time_ms: self.now_ms,
-            kind: kind.to_owned(),
-            subject,
-            message,
-            details,
-        };
-        self.state.next_event += 1;
-        self.state.events.push(event.seq, event.clone(), EVENTS_MAX);
-        self.effects.push(Effect::Event(event));
-    }
-
-    fn vm_event(&mut self, kind: &str, vm: &str, message: impl Into<Text>) {
-        self.event(kind, format!("vm/{vm}"), message);
-    }
-
-    fn host_event(&mut self, kind: &str, host: &str, message: String) {
-        self.event(kind, format!("host/{host}"), message);
-    }
-
-    fn cluster_event(&mut self, kind: &str, message: String) {
-        self.event(kind, format!("cluster/{}", self.state.cluster_id), message);
     }
 
     /// A response with the VM's current state.

@@ -1,8 +1,7 @@
 //! The subset of the state that controllers compare to detect divergence: run and write permissions, and access control.
 //!
 //! The rest may differ permanently after an upgrade, because members applied some entries with different versions.
-//! Versions word events and reasons differently, and newer ones record more. A newer version must not add events below
-//! its feature level, though, because volume content IDs come from event numbers.
+//! Versions word events and reasons differently, and newer ones record more. `apply::events` says when they may add events.
 
 use drover_proto::v1::{
     CephPermit, Host, HostSpec, Migration, Snapshot, StateSnapshot, StoredCeph, Vm, Volume,
@@ -26,6 +25,7 @@ impl State {
             next_migration: self.next_migration,
             next_snapshot: self.next_snapshot,
             last_operation: self.last_operation,
+            last_id: self.last_id,
             epoch_floor: self.epoch_floor,
             retired: self.retired_refs(),
             users: self.users.values().cloned().collect(),

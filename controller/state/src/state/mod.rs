@@ -75,6 +75,8 @@ pub struct State {
     pub(crate) epoch_floor: u64,
     pub(crate) next_migration: u64,
     pub(crate) next_event: u64,
+    /// The last value of the counter in `apply::ids`.
+    pub(crate) last_id: u64,
     pub(crate) next_snapshot: u64,
     pub(crate) feature_level: u32,
     pub(crate) policy: Policy,
@@ -191,6 +193,7 @@ impl Default for State {
             epoch_floor: 0,
             next_migration: 1,
             next_event: 1,
+            last_id: 0,
             next_snapshot: 1,
             feature_level: 0,
             policy: Policy::default(),

@@ -61,7 +61,7 @@ pub(crate) fn check_users_idle(state: &State, name: &str) -> Result<(), ApiError
 }
 
 /// Refuses a volume of `bytes` in a pool in which no host can create such a file. Hosts have no limits below feature
-/// level [`crate::levels::GROWTH_TRIALS`].
+/// level 3.
 pub(crate) fn check_fits(state: &State, field: &str, pool: &str, bytes: u64) -> Result<(), ApiError> {
     let facts = state.hosts.totals();
     match facts.pool_limits.get_or_init(|| pool_limits(state)).get(pool) {

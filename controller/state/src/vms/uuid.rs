@@ -16,11 +16,11 @@ pub fn uuid_of(vm: &Vm) -> &str {
     vm.spec.as_ref().map_or("", |spec| spec.uuid.as_str())
 }
 
-/// The UUID of a new VM. For uniqueness, the hash includes the event counter (same name and timestamp), the restore
+/// The UUID of a new VM. For uniqueness, the hash includes a new `id` (same name and timestamp), the restore
 /// count (restored clusters) and the cluster's formation time (clusters with the same name).
-pub(crate) fn for_new_vm(state: &State, name: &str, now_ms: u64) -> String {
+pub(crate) fn for_new_vm(state: &State, name: &str, now_ms: u64, id: u64) -> String {
     let restores = u64::from(state.lineage.restores);
-    derive(state, name, [now_ms, restores, state.next_event])
+    derive(state, name, [now_ms, restores, id])
 }
 
 /// The UUID of a VM that was created without one. It depends only on what every backup of the VM contains, so the
@@ -28,11 +28,6 @@ pub(crate) fn for_new_vm(state: &State, name: &str, now_ms: u64) -> String {
 pub(crate) fn for_existing_vm(state: &State, name: &str, vm: &Vm) -> String {
     let created_ms = Some(vm.instance_ms).filter(|ms| *ms > 0).unwrap_or(vm.created_ms);
     derive(state, name, [created_ms, 0, 0])
-}
-
-/// The UUID of a new volume. The prefix `volume/` prevents collisions with the UUIDs of VMs.
-pub(crate) fn for_new_volume(state: &State, name: &str, now_ms: u64) -> String {
-    for_new_vm(state, &format!("volume/{name}"), now_ms)
 }
 
 /// The volume's UUID, or the one that it will be assigned. The result is the same for every cluster backup.
@@ -65,9 +60,9 @@ pub(crate) fn generation_of(state: &State, vm: &Vm) -> String {
     }
 }
 
-fn derive(state: &State, name: &str, [time_ms, restores, event]: [u64; 3]) -> String {
+fn derive(state: &State, name: &str, [time_ms, restores, id]: [u64; 3]) -> String {
     let (cluster, formed_ms) = (&state.cluster_id, state.lineage.formed_ms);
-    let input = format!("vm/{cluster}/{formed_ms}/{name}/{time_ms}/{restores}/{event}");
+    let input = format!("vm/{cluster}/{formed_ms}/{name}/{time_ms}/{restores}/{id}");
     let mut bytes = [0; 16];
     bytes.copy_from_slice(&blake3::hash(input.as_bytes()).as_bytes()[..16]);
     // Version and variant (RFC 9562, 4.1 and 4.2).
@@ -125,7 +120,7 @@ mod tests {
     proptest! {
         #[test]
         fn derived_uuids_are_valid(name in "[a-z0-9-]{1,63}", now_ms in any::<u64>()) {
-            prop_assert!(is_valid(&for_new_vm(&State::default(), &name, now_ms)));
+            prop_assert!(is_valid(&for_new_vm(&State::default(), &name, now_ms, 1)));
         }
 
         #[test]

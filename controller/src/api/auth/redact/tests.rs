@@ -89,7 +89,7 @@ fn propose(state: &mut State, kind: Kind) -> Result<v1::CommandResponse, ApiErro
         ..Command::default()
     };
     drover_state::prepare_messages(state, &mut command);
-    drover_state::into_result(drover_state::apply_with_details(state, &command).0)
+    drover_state::into_result(drover_state::apply(state, &command).0)
 }
 
 fn create(name: &str, team: &str, change: impl FnOnce(&mut VmSpec)) -> Kind {
@@ -458,7 +458,7 @@ fn state_omits_message_details_at_an_older_feature_level() {
             };
             drover_state::prepare_messages(&state, &mut command);
             command.visit_messages(&mut |found| assert!(found.details.is_empty(), "seed {seed}"));
-            drover_state::apply_with_details(&mut state, &command);
+            drover_state::apply(&mut state, &command);
             schedule(&mut state);
             let mut stored = v1::StateSnapshot::decode(state.encode().as_slice()).unwrap();
             stored.visit_messages(&mut |found| {

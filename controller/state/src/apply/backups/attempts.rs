@@ -244,10 +244,11 @@ impl Tx<'_> {
             }
             Work::Read(read) => {
                 // Use new content ids: the host of an earlier attempt may still write to the old files.
+                let content_id = self.new_content_id();
                 for volume in read.disks.iter_mut().flat_map(|disk| &mut disk.volume) {
-                    volume.content_id = state.new_content_id(now_ms);
+                    volume.content_id = content_id;
                 }
-                // The event advances the event counter, so this content id is not reused.
+                // Below `ID_COUNTER`, this event keeps the content id from being reused.
                 let backup = read.backup.clone();
                 let message = format!("{} reads backup {backup}", task.host);
                 self.task_event("backup.reading", task, message.into());

@@ -52,7 +52,7 @@ impl Tx<'_> {
             if self.state.vm_with_uuid(uuid).is_none() {
                 let (name, labels) = self.state.backup_owner(uuid).unwrap_or_default();
                 (record.vm, record.labels) = (name.to_owned(), labels.to_vec());
-                record.deleted_event = self.state.next_event;
+                record.deleted_event = self.take_id();
                 self.drop_old_backup_records();
             }
             self.state.backups.records.insert(key.clone(), record);
@@ -154,7 +154,7 @@ impl Tx<'_> {
         if self.state.backups.stores.is_empty() {
             return;
         }
-        let (spec, event) = (spec_of(vm), self.state.next_event);
+        let (spec, event) = (spec_of(vm), self.take_id());
         let deleted_ms = if self.state.feature_level >= BACKUP_HEALTH && vm.deleting {
             self.now_ms
         } else {
@@ -214,7 +214,7 @@ impl Tx<'_> {
             );
             self.task_event("backup.untracked_blocks", task, message.into());
         }
-        let (now_ms, event) = (self.now_ms, self.state.next_event);
+        let (now_ms, event) = (self.now_ms, self.take_id());
         if let Some(outcome) = self.outcome_mut(task) {
             *outcome = PolicyOutcome {
                 policy: task.policy.clone(),

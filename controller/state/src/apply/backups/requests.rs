@@ -211,7 +211,7 @@ impl Tx<'_> {
         let surveys = task.policy.is_empty() && can_survey(state);
         let is_checked = known.is_some_and(|record| daily_check(state, record, now_ms, surveys).is_some());
         let defers_pruning = !task.prunes && known.is_some_and(|record| checks_first(state, record));
-        let (policies, event) = (state.backups.policies.clone(), state.next_event);
+        let (policies, event) = (state.backups.policies.clone(), self.take_id());
         let record = self.record_mut(&task);
         match policies.get(&task.policy) {
             Some(stored) => {

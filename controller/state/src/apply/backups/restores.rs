@@ -504,7 +504,7 @@ impl Tx<'_> {
 
     /// Changes the restored VM's generation ID, which tells its guest that it has gone back in time.
     fn renew_generation(&mut self, task: &BackupTask) {
-        let generation = uuid::for_new_vm(self.state, &format!("generation/{}", task.uuid), self.now_ms);
+        let generation = self.new_uuid(&format!("generation/{}", task.uuid));
         self.vm_mut(&task.restored_vm).generation = generation;
     }
 

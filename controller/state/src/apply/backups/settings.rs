@@ -214,7 +214,7 @@ impl Tx<'_> {
         if advance.runs {
             let last_run_ms = &mut stored.policy.get_or_insert_default().last_run_ms;
             stored.previous_run_ms = std::mem::replace(last_run_ms, advance.to_ms);
-            stored.previous_run = std::mem::replace(&mut stored.run, self.state.next_event);
+            stored.previous_run = std::mem::replace(&mut stored.run, self.take_id());
             self.policy_event("backup.policy_run", name, "began a run of");
         }
         self.state.backups.policies.insert(name.clone(), stored);

@@ -32,7 +32,7 @@ impl Tx<'_> {
         for event in &note.events {
             let mut message = event.message.clone();
             truncate(&mut message, REASON_BYTES_MAX);
-            self.ceph_event(&event.kind, &event.host, message);
+            self.proposed_event(&event.kind, self.ceph_subject(&event.host), message);
         }
         self.forget_foreign_cephs(&mut ceph);
         // A note about another Ceph must not interrupt the first `ctl ceph join`, which has no daemon at first.

@@ -120,11 +120,11 @@ impl Tx<'_> {
         }
     }
 
-    /// Adds an event about `host`, or about the cluster if `host` is empty.
-    pub(super) fn ceph_event(&mut self, kind: &str, host: &str, message: String) {
+    /// The subject of an event about `host`, or about the cluster if `host` is empty.
+    pub(super) fn ceph_subject(&self, host: &str) -> String {
         match host {
-            "" => self.cluster_event(kind, message),
-            _ => self.host_event(kind, host, message),
+            "" => format!("cluster/{}", self.state.cluster_id),
+            _ => format!("host/{host}"),
         }
     }
 

@@ -119,7 +119,7 @@ impl Tx<'_> {
             (false, false) => "",
         };
         let message = format!("{} {verb} the removal of {}{manner}", self.caller, disk.name());
-        self.ceph_event(kind, &disk.host, message);
+        self.event(kind, self.ceph_subject(&disk.host), message);
     }
 
     /// Begins the removal of a removed host's daemons, and frees its permit. The leader still has to clear its flags.

@@ -20,7 +20,7 @@ use drover_proto::revocation::CONTROLLER;
 use drover_proto::v1::{CommandResponse, SetClock};
 
 use crate::apply::{Applied, Tx};
-use crate::levels::{CLUSTER_TIME, ISSUE_FLOOR};
+use crate::levels::{CLUSTER_TIME, ID_COUNTER, ISSUE_FLOOR};
 use crate::limits::LOSSES_WITHIN_MS;
 use crate::state::State;
 
@@ -31,13 +31,6 @@ impl State {
     /// A monotonic time for generating ids, in ms. It is never behind the cluster's time `now_ms`.
     pub(in crate::apply) fn rising_ms(&self, now_ms: u64) -> u64 {
         now_ms.saturating_add(self.clock.set_back_ms)
-    }
-
-    /// A new content id. It names the volume's file and is unique, also among clusters on the same storage, so nobody
-    /// mistakes an old file for this one and a late removal cannot hit it. The id combines the time and the event
-    /// counter, which rises with every created, moved or deleted volume. JSON represents it exactly.
-    pub fn new_content_id(&self, now_ms: u64) -> u64 {
-        self.rising_ms(now_ms).saturating_mul(1_000) + self.next_event % 1_000
     }
 
     /// Converts a command's timestamp to cluster time, in Unix milliseconds.
@@ -111,20 +104,21 @@ impl State {
         self.visit_times(|time_ms| {
             times.insert(*time_ms);
         });
-        let (mut moved, mut limit_ms) = (BTreeMap::new(), u64::MAX);
-        // Skip unset timestamps, which are 0.
-        for time_ms in times.into_iter().rev().filter(|time_ms| *time_ms > 0) {
-            let wanted_ms = if time_ms >= recent_ms {
-                time_ms.saturating_add(to_ms).saturating_sub(from_ms)
-            } else if time_ms > to_ms {
-                to_ms.saturating_sub(RECENT_MS)
-            } else {
-                time_ms
-            };
-            let new_ms = wanted_ms.min(limit_ms).max(1);
-            moved.insert(time_ms, new_ms);
-            limit_ms = new_ms - 1;
-        }
+        let events = self.events.values().map(|event| event.time_ms);
+        let with_events = moved_times(
+            times.iter().copied().chain(events).collect(),
+            recent_ms,
+            from_ms,
+            to_ms,
+        );
+        self.events.update_all(|event| {
+            event.time_ms = with_events.get(&event.time_ms).copied().unwrap_or_default();
+        });
+        // Versions may add different events, so these must not affect other times.
+        let moved = match self.feature_level >= ID_COUNTER {
+            true => moved_times(times, recent_ms, from_ms, to_ms),
+            false => with_events,
+        };
         let new = |time_ms: u64| moved.get(&time_ms).copied().unwrap_or(time_ms);
         // A token keeps its expiry time, unless its creation time now lies in the future.
         let tokens = self.tokens.values_mut();
@@ -188,7 +182,7 @@ impl State {
             .saturating_sub(to_ms);
     }
 
-    /// Visits each stored timestamp that is compared with the current time or with another timestamp.
+    /// Visits each stored timestamp that is compared with the current time or with another timestamp, except those of events.
     fn visit_times(&mut self, mut visit: impl FnMut(&mut u64)) {
         self.vms.update_all(|vm| {
             let times = [
@@ -226,7 +220,6 @@ impl State {
             visit(&mut operation.changed_ms);
         });
         self.backups.tasks.update_all(|task| visit(&mut task.retry_ms));
-        self.events.update_all(|event| visit(&mut event.time_ms));
         self.notice_times().into_iter().for_each(&mut visit);
         let mut times = Vec::new();
         times.extend(self.removed_hosts.values_mut().map(|host| &mut host.removed_ms));
@@ -325,6 +318,25 @@ impl Tx<'_> {
     pub(in crate::apply) fn rising_ms(&self) -> u64 {
         self.state.rising_ms(self.now_ms)
     }
+}
+
+/// Maps each of `times` to its value after a clock step from `from_ms` to `to_ms`. Those from `recent_ms` on move with the clock.
+fn moved_times(times: BTreeSet<u64>, recent_ms: u64, from_ms: u64, to_ms: u64) -> BTreeMap<u64, u64> {
+    let (mut moved, mut limit_ms) = (BTreeMap::new(), u64::MAX);
+    // Skip unset timestamps, which are 0.
+    for time_ms in times.into_iter().rev().filter(|time_ms| *time_ms > 0) {
+        let wanted_ms = if time_ms >= recent_ms {
+            time_ms.saturating_add(to_ms).saturating_sub(from_ms)
+        } else if time_ms > to_ms {
+            to_ms.saturating_sub(RECENT_MS)
+        } else {
+            time_ms
+        };
+        let new_ms = wanted_ms.min(limit_ms).max(1);
+        moved.insert(time_ms, new_ms);
+        limit_ms = new_ms - 1;
+    }
+    moved
 }
 
 /// Formats a clock offset, such as "90 s ahead of" or "90 s behind".

@@ -142,10 +142,10 @@ impl Tx<'_> {
         Ok(applied())
     }
 
-    /// Keeps `earlier_timeout_ms` until old leases expire. The caller must emit an event next: its number is the change's id.
+    /// Keeps `earlier_timeout_ms` until old leases expire. The caller must add an event next: see [`Tx::take_id`].
     pub(crate) fn await_earlier_leases(&mut self, earlier_timeout_ms: u64) {
         self.state.lease_change = Some(LeaseChange {
-            id: self.state.next_event,
+            id: self.take_id(),
             earlier_timeout_ms,
         });
     }

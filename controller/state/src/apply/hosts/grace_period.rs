@@ -48,7 +48,7 @@ impl Tx<'_> {
 
     fn start_grace_period(&mut self, cause: &str, host_returned: bool) {
         self.state.mass_loss = Some(MassLoss {
-            grace_period: self.state.next_event,
+            grace_period: self.take_id(),
             host_returned,
         });
         let message = format!(

@@ -52,6 +52,7 @@ impl Tx<'_> {
     ) -> Applied {
         if level > self.state.feature_level {
             let former_level = std::mem::replace(&mut self.state.feature_level, level);
+            self.state.begin_ids(former_level);
             let reached_ms = self.state.latest_audit_ms();
             self.state.raise_issue_floor(reached_ms, self.now_ms);
             if level >= crate::levels::ISSUE_FLOOR {

@@ -75,21 +75,21 @@ impl Tx<'_> {
         let Some(host) = host.filter(|host| host.state() == HostState::Up && has_keeper(host)) else {
             return;
         };
-        // Using the event counter keeps terms numbers increasing, even after the host's terms were dropped.
-        let least = (u64::from(state.lineage.restores) << 32).saturating_add(state.next_event);
         let known = host.terms.iter().map(|terms| terms.number);
-        let number = known.fold(reported.number, u64::max).saturating_add(1).max(least);
+        let next = known.fold(reported.number, u64::max).saturating_add(1);
+        // The id keeps terms numbers increasing, even after the host's terms were dropped.
+        let number = || next.max((u64::from(state.lineage.restores) << 32).saturating_add(self.take_id()));
         // A keeper ignores lower numbers, so renumber the terms if it is ahead (after a host removal or a cluster change).
         let is_ahead = reported.number > latest_number(host);
         let mut terms = host.terms.clone();
         if is_ahead && let Some(latest) = terms.last_mut() {
-            latest.number = number;
+            latest.number = number();
         } else if is_ahead || (terms.len() < 2 && state.has_outdated_terms(host)) {
             if drover_failpoints::seeded_bug("old-terms-dropped") {
                 terms.clear();
             }
             terms.push(KeeperTerms {
-                number,
+                number: number(),
                 witnesses: state.witnesses().to_vec(),
                 lease_ms: state.settings.lease_ms,
                 drift_margin_ms: state.settings.drift_margin_ms,

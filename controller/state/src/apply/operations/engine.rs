@@ -317,6 +317,7 @@ impl Tx<'_> {
             in_use: &[],
             principal: None,
             is_clean_up,
+            ids_taken: self.ids_taken,
             effects: Vec::new(),
         };
         let response = tx

@@ -61,7 +61,7 @@ impl Tx<'_> {
         let id = id_of(&operation);
         let message = format!("{id} {result}{remark}: {}", operation.title);
         operation.set_state(state);
-        (operation.request, operation.end_event) = (None, self.state.next_event);
+        (operation.request, operation.end_event) = (None, self.take_id());
         operation.token_roles.clear();
         forget_undone_effects(&mut operation);
         if operation.steps.len() > OPERATION_STEPS_KEPT_MAX {

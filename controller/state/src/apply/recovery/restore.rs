@@ -25,7 +25,7 @@ use crate::apply::storage::restore_specs::undo_restored_spec;
 use crate::apply::storage::volume_moves::forget_move;
 use crate::apply::{Applied, Tx, applied, reason};
 use crate::fields::invalid;
-use crate::levels::{ENDED_HOLDS, OPERATIONS, SAFE_RESTORES, WITNESSES};
+use crate::levels::{ENDED_HOLDS, ID_COUNTER, OPERATIONS, SAFE_RESTORES, WITNESSES};
 use crate::limits::{RESTORE_GAP, RESTORE_GAP_MAX, RESTORE_GAP_STEP_MS, SMALL_BACKUP_BYTES_MAX};
 use crate::state::{State, epoch_of, host_of, occupies, spec_of};
 use crate::vms::copies::CopyFor;
@@ -91,6 +91,9 @@ impl State {
         self.next_snapshot += gap;
         if self.feature_level >= OPERATIONS {
             self.last_operation += gap;
+        }
+        if self.feature_level >= ID_COUNTER {
+            self.last_id += gap;
         }
         self.vms.update_all(|vm| {
             vm.lease_revision += gap;
@@ -318,6 +321,7 @@ impl Tx<'_> {
         // Derived from the time, so that a later restore always has a higher number, whichever backup it uses.
         let now_s = u32::try_from(self.now_ms / 1_000).unwrap_or(u32::MAX);
         backup.lineage.restores = now_s.max(backup.lineage.restores.saturating_add(1));
+        backup.begin_ids(former_level);
         backup.skip_ids();
         // An unfinished copy may have no file. If its migration was committed, a host report or a pool scan finds it.
         backup

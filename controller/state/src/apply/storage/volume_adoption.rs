@@ -21,7 +21,7 @@ impl Tx<'_> {
         let uuid = match &known {
             Some(known) => uuid::of_volume(self.state, known),
             None if is_unused(&identity.uuid) => identity.uuid,
-            None => uuid::for_new_volume(self.state, name, self.now_ms),
+            None => self.new_volume_uuid(name),
         };
         let known = known.unwrap_or_else(|| Volume {
             created_ms: self.now_ms,

@@ -100,12 +100,17 @@ impl Tx<'_> {
         }
     }
 
+    /// The prefix `volume/` prevents collisions with the UUIDs of VMs.
+    pub(super) fn new_volume_uuid(&self, name: &str) -> String {
+        self.new_uuid(&format!("volume/{name}"))
+    }
+
     /// Gives a new volume its UUID and its stored name.
     pub(super) fn with_identity(&self, mut volume: Volume) -> Volume {
         if self.state.feature_level >= VOLUME_IDENTITIES {
             let name = volume.name.clone();
             volume.set_names(&name, &self.state.free_stored_name(&name));
-            volume.uuid = uuid::for_new_volume(self.state, &name, self.now_ms);
+            volume.uuid = self.new_volume_uuid(&name);
         }
         volume
     }
@@ -149,10 +154,6 @@ impl Tx<'_> {
         self.event("volume.created", format!("volume/{name}"), message);
         self.state.volumes.insert(name.clone(), volume.clone());
         Ok(answer(volume))
-    }
-
-    pub(super) fn new_content_id(&self) -> u64 {
-        self.state.new_content_id(self.now_ms)
     }
 
     /// Looks up a volume. The error refers to the request field `name`.

@@ -29,7 +29,7 @@ use crate::storage::volumes::{check_at_rest, check_disks};
 use crate::vms::copy_notes::note;
 use crate::vms::restore_waits::{CONFIRM, until_strays_end};
 use crate::vms::slots::assign_slots;
-use crate::vms::{cloud, uuid};
+use crate::vms::cloud;
 
 /// What a restore has done so far.
 #[derive(Default)]
@@ -189,7 +189,7 @@ impl Tx<'_> {
         if let Some(vm) = self.state.find_user(name, "", |writes| writes) {
             // A new generation ID tells the guest that it has gone back in time.
             let (vm, seed) = (spec_of(vm).name.clone(), format!("generation/{id}"));
-            self.vm_mut(&vm).generation = uuid::for_new_vm(self.state, &seed, self.now_ms);
+            self.vm_mut(&vm).generation = self.new_uuid(&seed);
         }
         Ok(())
     }

@@ -9,12 +9,12 @@ use crate::levels::IDENTITIES;
 use crate::vms::uuid::{self, uuid_of};
 
 impl Tx<'_> {
-    /// The UUID for a VM that this command creates; empty below [`IDENTITIES`].
+    /// A UUID for an object that this command creates; empty below [`IDENTITIES`].
     pub(crate) fn new_uuid(&self, name: &str) -> String {
         if self.state.feature_level < IDENTITIES {
             return String::new();
         }
-        uuid::for_new_vm(self.state, name, self.now_ms)
+        uuid::for_new_vm(self.state, name, self.now_ms, self.take_id())
     }
 
     /// Whether a host has reported a valid UUID that no VM has.

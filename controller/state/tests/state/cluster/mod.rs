@@ -2,6 +2,7 @@
 
 mod clock;
 mod field_levels;
+mod ids;
 mod receipt_levels;
 mod releases;
 mod settings;

@@ -8,7 +8,7 @@ use drover_proto::v1::{
     ReportVmRequest, RequestPostCopy, RestartPolicy, VmRole, VmSpec, VmState,
 };
 use drover_state::desired;
-use drover_state::levels::{ENDED_SOURCES, FAILOVER_TO_SOURCES, POST_COPY_REASONS};
+use drover_state::levels::{ENDED_SOURCES, FAILOVER_TO_SOURCES};
 use drover_state::preflight::preflight;
 
 fn commit_with_pages_missing(c: &mut Cluster, allowed: bool) -> String {
@@ -102,29 +102,20 @@ fn run_ending_during_post_copy_ends_the_migration_with_a_reason() {
 }
 
 #[test]
-fn post_copy_failure_event_includes_reason_from_feature_level_3() {
-    for (level, words) in [
-        (POST_COPY_REASONS - 1, "no receipt"),
-        (
-            POST_COPY_REASONS,
-            "ended before all pages had arrived: the source is gone [postcopy_lost]",
-        ),
-    ] {
-        let mut c = Cluster::running();
-        c.ok(Kind::RaiseFeatureLevel(RaiseFeatureLevel { level }));
-        let id = commit_with_pages_missing(&mut c, true);
-        c.ok(missing(&id));
-        let events = c.events_of(Kind::ReportVm(ReportVmRequest {
-            host: "host2".into(),
-            vm: "vm1".into(),
-            epoch: 2,
-            state: VmState::Failed.into(),
-            reason: Some(drover_proto::ApiError::new(Code::PostCopyLost, "the source is gone").into()),
-            ..ReportVmRequest::default()
-        }));
-        let expected = format!("migration.done: vm1: host1 -> host2, {words}");
-        assert!(events.contains(&expected), "{events:?}");
-    }
+fn post_copy_failure_event_includes_reason() {
+    let mut c = Cluster::running();
+    let id = commit_with_pages_missing(&mut c, true);
+    c.ok(missing(&id));
+    let events = c.events_of(Kind::ReportVm(ReportVmRequest {
+        host: "host2".into(),
+        vm: "vm1".into(),
+        epoch: 2,
+        state: VmState::Failed.into(),
+        reason: Some(drover_proto::ApiError::new(Code::PostCopyLost, "the source is gone").into()),
+        ..ReportVmRequest::default()
+    }));
+    let expected = "migration.done: vm1: host1 -> host2, ended before all pages had arrived: the source is gone [postcopy_lost]";
+    assert!(events.iter().any(|event| event == expected), "{events:?}");
 }
 
 fn target_knows_that_the_source_ended(c: &Cluster) -> bool {

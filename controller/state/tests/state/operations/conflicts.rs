@@ -337,6 +337,7 @@ fn configuration(state: &State) -> StateSnapshot {
     (
         all.retired,
         all.next_event,
+        all.last_id,
         all.next_snapshot,
         all.next_migration,
         all.last_operation,
