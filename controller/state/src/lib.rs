@@ -14,13 +14,16 @@
 //! This crate initiates nothing. Reconcilers handle timeouts, placement and retries, and propose commands like any
 //! other client.
 //!
-//! The comment of `state/references.rs` says what happens to each stored reference when its target is deleted.
+//! The comment of `references.rs` says what happens to each stored reference when its target is deleted.
 
 pub mod access;
 mod apply;
 pub mod backup_planner;
 pub mod backups;
+mod conflicts;
+mod dependents;
 mod desired;
+pub mod evacuation;
 mod fields;
 mod firewall;
 mod hosts;
@@ -31,6 +34,7 @@ mod networks;
 pub mod notifications;
 mod operations;
 mod reasons;
+mod references;
 mod requests;
 mod scheduling;
 mod side_effects;
@@ -38,17 +42,18 @@ mod state;
 mod storage;
 mod vms;
 
-pub use hosts::{cluster_shutdown, fencing, terms};
+pub use hosts::{cluster_shutdown, terms};
 pub use migrations::{former_limits, host_bandwidth, migration_policy, preflight};
-pub use scheduling::{admission, balance, drain, drain_steps, evacuation, placement, start_queue};
+pub use scheduling::{admission, balance, drain, drain_steps, fencing, placement, start_queue};
 pub use storage::trash_space;
 pub use vms::cloud_input;
 
 pub use apply::{
     BmcAccess, Effect, PowerChange, PowerOrder, apply, bmc_access, changed_bmc_system, check_bmc_identity,
-    drain_side_effects, has_disk_problem, into_result, is_disk_locked, is_permanent, known_answer,
-    may_restart, needs_failover, power_orders, refusal, with_field_of_request,
+    drain_side_effects, into_result, known_answer, power_orders, refusal, with_field_of_request,
 };
+pub use conflicts::can_relocate;
+pub use dependents::{check_image_unused, snapshot_reads};
 pub use desired::grant_scope::GrantScope;
 pub use desired::grants;
 pub use desired::host_view::{HostView, desired};
@@ -61,9 +66,9 @@ pub use hosts::{check_not_switching_off, drain_phase, has_pool, id_changed, is_o
 pub use migrations::recent_times::{commit_us, pause_us, round_trip_us, state_us};
 pub use networks::forwards::port_in_use;
 pub use notifications::targets::{checked_target, shown_target};
-pub use operations::conflicts::can_relocate;
 pub use operations::{Operation, ProgressSource, operation_not_found};
 pub use reasons::{prepare_messages, type_report};
+pub use references::broken_references;
 pub use requests::labels::{changed_labels, labels_of};
 pub use requests::revision::{Revised, revision};
 pub use requests::subjects::action_and_subject;
@@ -74,8 +79,6 @@ pub use scheduling::staying_down::vms_staying_down;
 pub use scheduling::vm_moves::preview_vm_move;
 pub use state::codec::DecodeError;
 pub use state::collections::rows_visited;
-pub use state::dependents::{check_image_unused, snapshot_reads};
-pub use state::references::broken_references;
 pub use state::{
     State, Usage, content_to_fill, default_drift_margin_ms, default_settings, epoch_of, host_of,
     is_committed, is_ended, is_importing, migration_number, occupies, snapshot_number,
@@ -88,9 +91,12 @@ pub use storage::volume_content::{
     check_content_unchanged, content_hosts, exported_snapshot, volume_content,
 };
 pub use storage::volumes::check_nbd_support;
-pub use vms::checks::{awaits_first_report, fails_over};
+pub use vms::checks::{
+    awaits_first_report, fails_over, has_disk_problem, is_disk_locked, is_permanent, may_restart,
+};
 pub use vms::cloud::without_secrets;
 pub use vms::cpu::{cpu_features_lacking, unscaled_tsc_rates};
+pub use vms::lost_runs::needs_failover;
 pub use vms::power::power;
 pub use vms::restore_waits::with_restore_wait;
 pub use vms::run_cpu::UnscaledRates;

@@ -13,12 +13,12 @@ use drover_proto::{ApiError, Code};
 
 use super::images::is_for_all_teams;
 use super::publications::{is_for, published};
+use crate::dependents::snapshot_reads;
 use crate::hosts::host_name;
 use crate::levels::{OPERATIONS, PENDING_DETACHES, PUBLISHED_IMAGES, SAFE_RESTORES};
 use crate::operations::operation_not_found;
 use crate::requests::labels::labels_of;
 use crate::scheduling::affinity::group_members;
-use crate::state::dependents::snapshot_reads;
 use crate::state::{State, host_of, occupies};
 use crate::storage::images::{image_on, is_download};
 use crate::storage::local_pools::pool_owner;

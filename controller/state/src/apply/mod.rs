@@ -28,9 +28,7 @@ pub use hosts::bmc::{PowerChange, PowerOrder, power_orders};
 pub use hosts::bmc_checks::{BmcAccess, bmc_access};
 pub use hosts::bmc_identity::{changed_bmc_system, check_bmc_identity};
 pub use side_effects::drain_side_effects;
-pub use vms::availability::{is_disk_locked, is_permanent, may_restart, needs_failover};
 pub use vms::changes::with_field_of_request;
-pub use vms::devices::has_disk_problem;
 
 use std::cell::Cell;
 

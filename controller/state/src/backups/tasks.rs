@@ -19,14 +19,14 @@ use drover_proto::{ApiError, Code, text};
 
 use crate::backups::health::{can_survey, has_expired, knows_options, may_have_protected};
 use crate::backups::settings::{repository_access, store_access};
+use crate::conflicts::{Intent, check_free, check_not_being_copied};
+use crate::dependents::snapshot_reads;
 use crate::hosts::cluster_shutdown::check_not_shut_down;
 use crate::hosts::{has_pool, host_name};
 use crate::levels::{ALL_CONFLICTS, BACKUP_HEALTH};
 use crate::limits::{BACKUP_HOSTS_TRIED_MAX, HOST_BACKUP_JOBS_MAX};
-use crate::operations::conflicts::{Intent, check_free, check_not_being_copied};
 use crate::reasons::vm_name;
 use crate::state::backups::{TaskBy, is_read, policy_of, restored_images, staged, store_of, work_of};
-use crate::state::dependents::snapshot_reads;
 use crate::state::digest::digest;
 use crate::state::{State, epoch_of, host_of, occupies, spec_of};
 use crate::storage::images::image_on;

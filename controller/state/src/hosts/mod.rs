@@ -2,7 +2,6 @@
 
 pub(crate) mod bmc_identity;
 pub mod cluster_shutdown;
-pub mod fencing;
 pub(crate) mod hardware_id;
 pub(crate) mod identity;
 mod links;

@@ -6,9 +6,9 @@ use std::fmt;
 use drover_proto::Code;
 use drover_proto::v1::{Host, HostSpec, Network, NetworkKind, PoolStatus, Reason, Vm, VmSpec};
 
+use crate::conflicts::{Intent, is_free};
 use crate::hosts::has_pool;
 use crate::networks;
-use crate::operations::conflicts::{Intent, is_free};
 use crate::state::{State, host_of, spec_of};
 use crate::storage::volumes;
 use crate::vms::checks::is_highly_available;

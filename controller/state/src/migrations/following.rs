@@ -4,10 +4,10 @@
 use drover_proto::v1::{Host, MovedDisk, VmSpec, Volume};
 use drover_proto::{ApiError, Code, text};
 
+use crate::conflicts::{Intent, is_free};
 use crate::hosts::{has_pool, host_name};
 use crate::levels::FOLLOWING_VOLUMES;
 use crate::migrations::moving_disks::{check_stays_available, default_pool};
-use crate::operations::conflicts::{Intent, is_free};
 use crate::reasons::vm_name;
 use crate::state::{State, spec_of};
 use crate::storage::local_pools::{local_pool, pool_owner, unavailable_reason};

@@ -4,11 +4,11 @@ use drover_proto::text::Text;
 use drover_proto::v1::{Host, MovedDisk, Obstacle, VmSpec, Volume};
 use drover_proto::{ApiError, Code};
 
+use crate::conflicts::{AttachedVolume, Intent, check_free};
 use crate::fields::quoted;
 use crate::hosts::{check_pool, has_pool, host_name};
 use crate::limits::POOL_DEFAULT;
 use crate::migrations::own_copies::{copy_name, stays_for_others};
-use crate::operations::conflicts::{AttachedVolume, Intent, check_free};
 use crate::state::State;
 use crate::storage::growth::check_fits;
 use crate::storage::local_pools::pool_owner;

@@ -8,6 +8,7 @@ use drover_proto::text::Text;
 use drover_proto::v1::{Host, MigrationOptions, MovedDisk, PlanMigration, Vm, VmState};
 use drover_proto::{ApiError, Code, text};
 
+use crate::conflicts::{Activity, Intent, conflicts};
 use crate::fields::quoted;
 use crate::hosts::cluster_shutdown::check_not_shut_down;
 use crate::hosts::has_pool;
@@ -16,13 +17,12 @@ use crate::migrations::migration_policy::{options_of, requested_policy};
 use crate::migrations::moving_disks::{Selection, moving_disks};
 use crate::migrations::recent_times::set_times;
 use crate::networks;
-use crate::operations::conflicts::{Activity, Intent, conflicts};
 use crate::reasons::obstacle_of;
 use crate::requests::validate;
 use crate::scheduling::placement;
-use crate::scheduling::purpose::Purpose;
 use crate::state::{State, host_of, occupies, spec_of};
 use crate::vms::checks::wrong_vm_state;
+use crate::vms::purpose::Purpose;
 
 /// The only check whose failure is not fatal: without post-copy support the migration uses only pre-copy.
 const POST_COPY: &str = "post_copy";

@@ -10,12 +10,12 @@ use drover_proto::v1::command::Kind as K;
 use drover_proto::v1::{Command, RestoreVmBackup, StoredOperation, UpdateVmRequest};
 use drover_proto::{ApiError, Code, text};
 
-use super::conflicts::{
-    being_restored, check_name_not_restored, check_not_being_copied, check_not_being_restored,
-};
 use super::kinds::{SNAPSHOT_DELETION, SNAPSHOT_MOVE};
 use super::table::{id_of, is_background};
 use crate::backups::saved::source_uuid;
+use crate::conflicts::{
+    being_restored, check_name_not_restored, check_not_being_copied, check_not_being_restored,
+};
 use crate::fields::listed;
 use crate::hosts::cluster_shutdown::check_not_shut_down;
 use crate::levels::ALL_CONFLICTS;

@@ -9,7 +9,6 @@
 //! log entry. So every check of these commands also holds for an operation.
 
 pub(crate) mod command_conflicts;
-pub(crate) mod conflicts;
 pub(crate) mod host_work;
 pub(crate) mod kinds;
 mod records;

@@ -15,10 +15,10 @@ use crate::limits::FAILURES_MAX;
 use crate::scheduling::affinity::Rules;
 use crate::scheduling::leaving::{assign_to, simulate_drains};
 use crate::scheduling::placement;
-use crate::scheduling::purpose::Purpose;
 use crate::state::{State, Usage, occupies, spec_of};
 use crate::storage::local_pools::has_local_disks;
 use crate::vms::checks::priority_rank;
+use crate::vms::purpose::Purpose;
 
 /// Sort key for VMs that wait for a host: by priority, then the largest first, because it is the hardest to place.
 pub fn restart_order(vm: &Vm) -> (u8, Reverse<u64>) {

@@ -16,11 +16,11 @@ use crate::levels::CLONED_RULES;
 use crate::limits::{NAME_BYTES_MAX, PLACEMENT_RULES_MAX};
 use crate::reasons::unsuitable;
 use crate::requests::labels::check_label;
-use crate::scheduling::purpose::Purpose;
 use crate::state::digest::digest;
 use crate::state::index::VmBy;
 use crate::state::{State, Usage, host_of, is_committed, occupies, spec_of};
 use crate::storage::snapshots::snapshot_spec;
+use crate::vms::purpose::Purpose;
 
 /// The rules of one VM that is being placed.
 pub(crate) struct Rules<'a> {

@@ -9,7 +9,6 @@ use drover_proto::v1::{Host, PlacementRule, PlacementRuleKind, Vm, VmSpec};
 
 use super::affinity::{group_members, has_labels};
 use super::placement::{check_feasible_on, check_host};
-use super::purpose::Purpose;
 use crate::hosts::host_name;
 use crate::levels::CLONES_APART;
 use crate::migrations::following::bound_volumes;
@@ -17,6 +16,7 @@ use crate::state::backups::{TaskBy, staged};
 use crate::state::{State, host_of, occupies, spec_of};
 use crate::storage::local_pools::pool_owner;
 use crate::storage::pool_choice::is_open;
+use crate::vms::purpose::Purpose;
 use crate::vms::uuid::uuid_of;
 
 /// A clone whose volumes are about to be created.

@@ -15,15 +15,14 @@ use drover_proto::v1::{
 };
 use drover_proto::{ApiError, Code, text};
 
+use crate::conflicts::{Intent, check_free};
 use crate::fields::listed_texts;
 use crate::hosts::{has_pool, host_name};
 use crate::limits::{OPERATIONS_ACTIVE_MAX, POOL_DEFAULT, REASON_BYTES_MAX};
-use crate::operations::conflicts::{Intent, check_free};
 use crate::operations::table::OperationBy;
 use crate::scheduling::affinity::has_labels;
 use crate::scheduling::cordons::is_rebooting;
 use crate::scheduling::placement::{check_feasible_on, select_host};
-use crate::scheduling::purpose::Purpose;
 use crate::state::index::VmBy;
 use crate::state::{State, host_of, is_importing, occupies, spec_of, specs_of};
 use crate::storage::growth::check_fits;
@@ -37,6 +36,7 @@ use crate::storage::snapshots::start_purpose;
 use crate::storage::transfers::supports_transfers;
 use crate::storage::volume_moves::check_drained_move;
 use crate::vms::cpu::check_cpu;
+use crate::vms::purpose::Purpose;
 
 /// Number of failed moves of an item to one pool after which that pool is no longer tried.
 const POOL_ATTEMPTS_MAX: usize = 3;

@@ -14,11 +14,11 @@ use drover_proto::v1::{
 };
 use drover_proto::{ApiError, Code, text};
 
+use crate::conflicts::can_relocate;
 use crate::hosts::{drain_phase, id_changed};
 use crate::limits::SHUTDOWN_MS;
 use crate::migrations::migration_policy::automatic_plan;
 use crate::migrations::preflight::preflight;
-use crate::operations::conflicts::can_relocate;
 use crate::scheduling::cordons::is_rebooting;
 use crate::scheduling::drain::{leave_order, migrations_at_once};
 use crate::scheduling::drain_advice;

@@ -17,7 +17,6 @@ use crate::limits::REASON_BYTES_MAX;
 use crate::reasons::{obstacle_of, vm_name};
 use crate::scheduling::affinity::Rules;
 use crate::scheduling::placement::{check_cordon, check_data_folder, check_feasible_on, quarantine_message};
-use crate::scheduling::purpose::Purpose;
 use crate::state::{State, host_of, occupies, spec_of};
 use crate::storage::images::check_images;
 use crate::storage::local_pools::pool_owner;
@@ -25,6 +24,7 @@ use crate::vms::boot::check_cd;
 use crate::vms::checks::is_highly_available;
 use crate::vms::cpu::check_cpu;
 use crate::vms::own_host::own_host_only;
+use crate::vms::purpose::Purpose;
 
 /// Maximum number of hosts whose obstacles a message names.
 const HOSTS_NAMED_MAX: usize = 3;

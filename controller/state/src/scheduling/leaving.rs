@@ -7,8 +7,8 @@ use drover_proto::v1::{DrainPhase, Vm};
 use crate::hosts::{drain_phase, host_name};
 use crate::scheduling::affinity::are_together;
 use crate::scheduling::placement;
-use crate::scheduling::purpose::Purpose;
 use crate::state::{State, host_of, occupies, spec_of};
+use crate::vms::purpose::Purpose;
 
 /// The VMs of a host in the order in which they leave: highly available ones first, then the largest, which are hardest
 /// to place.

@@ -1,4 +1,4 @@
-//! Scheduling of VMs on hosts: placement, starts, failover, drains, evacuation and balancing.
+//! Scheduling of VMs on hosts: placement, starts, failover, drains and balancing.
 
 pub mod admission;
 pub(crate) mod affinity;
@@ -10,11 +10,10 @@ mod drain_advice;
 mod drain_data;
 pub(crate) mod drain_end;
 pub mod drain_steps;
-pub mod evacuation;
 pub(crate) mod failover;
-mod leaving;
+pub mod fencing;
+pub(crate) mod leaving;
 pub mod placement;
-pub(crate) mod purpose;
 pub mod start_queue;
 pub(crate) mod staying_down;
 pub(crate) mod vm_moves;

@@ -34,12 +34,12 @@ use crate::networks::dropped_traffic::blocked_network;
 use crate::reasons::{obstacle_of, unsuitable};
 use crate::scheduling::affinity::{Rules, broken_rules};
 use crate::scheduling::cordons::{ignores_cordon, is_sent_away};
-pub use crate::scheduling::purpose::Purpose;
 use crate::state::{State, Usage, host_of, occupies, post_copy_source, spec_of};
 use crate::storage::images::check_images;
 use crate::storage::{pool_choice, restore_agents, snapshots, volumes};
 use crate::vms::boot;
 use crate::vms::cpu::check_cpu;
+pub use crate::vms::purpose::Purpose;
 
 /// The score of a suitable host; the highest wins.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]

@@ -6,21 +6,21 @@ use std::collections::BTreeMap;
 use drover_proto::v1::{Host, MovedDisk, PlanMigration, Vm, VmSpec, Volume};
 use drover_proto::{ApiError, Code, text};
 
+use crate::conflicts::{Intent, check_free};
 use crate::fields::{self, quoted};
 use crate::hosts::{check_pool, has_pool, host_name};
 use crate::levels::FOLLOWING_VOLUMES;
 use crate::migrations::following::{bound_volumes, check_moves, moves_to, without};
 use crate::migrations::preflight::{Preflight, PreflightCheck};
-use crate::operations::conflicts::{Intent, check_free};
 use crate::reasons::obstacle_of;
 use crate::scheduling::affinity::has_labels;
 use crate::scheduling::placement::{check_cordon, check_feasible_on, select_host, select_host_among};
-use crate::scheduling::purpose::Purpose;
 use crate::state::{State, occupies, spec_of};
 use crate::storage::local_pools::pool_owner;
 use crate::storage::pool_choice::{HostPools, shortage_on};
 use crate::storage::pool_space::wanted_bytes;
 use crate::vms::checks::wrong_vm_state;
+use crate::vms::purpose::Purpose;
 
 /// Selects the host that needs the least data copied, among hosts that could start the VM now if they had `volumes`.
 /// Hosts whose pools have enough space come first. `moves_to` returns `None` for an excluded host.

@@ -14,9 +14,9 @@ use drover_proto::v1::{
 };
 
 use super::{Change, Found, vm_subject};
+use crate::dependents::snapshot_reads;
 use crate::fields::listed;
 use crate::operations::table::is_client_driven;
-use crate::state::dependents::snapshot_reads;
 use crate::state::index::By;
 use crate::state::trash::{id_of, trashed_spec};
 use crate::state::{State, spec_of, specs_of};

@@ -3,14 +3,12 @@
 pub(crate) mod backups;
 pub(crate) mod codec;
 pub(crate) mod collections;
-pub(crate) mod dependents;
 pub(crate) mod digest;
 mod essentials;
 pub(crate) mod firewall_policies;
 pub(crate) mod index;
 pub(crate) mod notices;
 mod queries;
-pub(crate) mod references;
 mod rows;
 pub(crate) mod stored_response;
 pub(crate) mod trash;

@@ -7,11 +7,11 @@
 use drover_proto::v1::{DiskRestore, Host, Restore, RestoredDisk, Snapshot, Vm, VmState, Volume};
 use drover_proto::{ApiError, Code};
 
+use crate::conflicts::{Intent, check_free};
 use crate::fields::listed;
 use crate::hosts::{has_pool, host_name};
 use crate::levels::DISK_SNAPSHOTS;
 use crate::limits::POOL_DEFAULT;
-use crate::operations::conflicts::{Intent, check_free};
 use crate::state::{State, spec_of};
 use crate::storage::snapshots::{is_unchanged, restore_for_agent, volume_for_run};
 

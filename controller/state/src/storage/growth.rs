@@ -6,9 +6,9 @@ use std::collections::BTreeMap;
 use drover_proto::ApiError;
 use drover_proto::v1::{Host, Volume};
 
+use crate::conflicts::{Intent, check_free};
 use crate::fields::invalid;
 use crate::hosts::{has_pool, host_name};
-use crate::operations::conflicts::{Intent, check_free};
 use crate::state::State;
 use crate::state::index::{By, GROWTH_TASK};
 use crate::vms::restore_waits::check_detached_is_unused;

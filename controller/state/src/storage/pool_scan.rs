@@ -8,11 +8,11 @@ use drover_proto::v1::{
 };
 use drover_proto::{ApiError, Code};
 
+use crate::conflicts::{Intent, check_free};
 use crate::fields::{self, invalid, quoted};
 use crate::hosts::has_pool;
 use crate::levels::VOLUME_IDENTITIES;
 use crate::limits::{EPOCH_MAX, UEFI_VARIABLES_BYTES, VOLUMES_MAX};
-use crate::operations::conflicts::{Intent, check_free};
 use crate::requests::labels::check_label;
 use crate::state::{State, spec_of};
 use crate::storage::volumes::{check_at_rest, has_content};

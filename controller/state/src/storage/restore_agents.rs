@@ -4,8 +4,8 @@ use drover_proto::v1::{Host, VmSpec};
 use drover_proto::{ApiError, Code};
 
 use crate::levels::LOCAL_POOLS;
-use crate::scheduling::purpose::Purpose;
 use crate::state::State;
+use crate::vms::purpose::Purpose;
 
 /// Rejects an agent too old to restore a Ceph snapshot into another pool. Error messages omit the host's name.
 pub(crate) fn check_agent(

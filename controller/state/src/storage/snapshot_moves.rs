@@ -4,9 +4,9 @@
 use drover_proto::v1::{Host, Snapshot, SnapshotPhase, SnapshotTransfer, Transfer, TransferDisk, Vm, Volume};
 use drover_proto::{ApiError, Code, text};
 
+use crate::conflicts::{Intent, check_free};
 use crate::fields::{self, invalid, quoted};
 use crate::hosts::{has_pool, host_name};
-use crate::operations::conflicts::{Intent, check_free};
 use crate::reasons::vm_name;
 use crate::state::index::VmBy;
 use crate::state::{State, occupies, spec_of};

@@ -19,10 +19,10 @@ use drover_proto::{ApiError, Code};
 use crate::fields::{listed, quoted};
 use crate::hosts::{has_pool, host_name};
 use crate::levels::IDENTITIES;
-use crate::scheduling::purpose::Purpose;
 use crate::state::index::By;
 use crate::state::{State, epoch_of, host_of, spec_of};
 use crate::vms::cloud;
+use crate::vms::purpose::Purpose;
 
 impl State {
     /// Finds a snapshot by VM name and by snapshot name or id. A snapshot name refers to the existing VM of that name,

@@ -6,9 +6,9 @@
 use drover_proto::v1::{ExportVolumeRequest, Host, Snapshot, SnapshotPhase, Vm, Volume, VolumeContent};
 use drover_proto::{ApiError, Code, text};
 
+use crate::conflicts::{Intent, check_free, is_free};
 use crate::fields::{invalid, listed, quoted};
 use crate::hosts::has_pool;
-use crate::operations::conflicts::{Intent, check_free, is_free};
 use crate::reasons::vm_name;
 use crate::requests::validate;
 use crate::state::{State, occupies};

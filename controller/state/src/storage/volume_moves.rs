@@ -5,10 +5,10 @@ use drover_proto::text::Text;
 use drover_proto::v1::{Host, MoveGroup, Snapshot, Transfer, Vm, VmState, Volume};
 use drover_proto::{ApiError, Code, text};
 
+use crate::conflicts::{Intent, check_free, check_not_being_copied};
 use crate::fields::{self, invalid, listed_texts, quoted};
 use crate::hosts::{has_pool, host_name};
 use crate::levels::TRANSFERS;
-use crate::operations::conflicts::{Intent, check_free, check_not_being_copied};
 use crate::reasons::{snapshot_name, vm_name};
 use crate::state::{State, occupies, spec_of};
 use crate::storage::growth::check_fits;

@@ -9,10 +9,10 @@ use drover_proto::text::Text;
 use drover_proto::v1::{Host, Image, Obstacle, Vm, VmSpec, Volume};
 use drover_proto::{ApiError, Code, text};
 
+use crate::conflicts::{Intent, check_free, check_no_operation, check_not_being_copied};
 use crate::fields::{self, quoted};
 use crate::hosts::{has_pool, host_name};
 use crate::limits::VOLUME_BYTES_UNIT;
-use crate::operations::conflicts::{Intent, check_free, check_no_operation, check_not_being_copied};
 use crate::reasons::{unsuitable, vm_name};
 use crate::state::{State, occupies, spec_of, specs_of};
 use crate::storage::local_pools::local_pool;

@@ -10,9 +10,9 @@ use crate::hosts::host_name;
 use crate::levels::{BOOT_CHOICES, FIRMWARE, LARGE_VMS};
 use crate::limits::{MODEL_FIRMWARE, MODEL_GUESTS, URL_BYTES_MAX};
 use crate::reasons::unsuitable;
-use crate::scheduling::purpose::Purpose;
 use crate::state::State;
 use crate::storage::images::{image_of, image_problem};
+use crate::vms::purpose::Purpose;
 
 /// The specification of a new VM with its boot mode and its CD-ROM drive.
 pub(crate) fn new_spec(level: u32, asked: &VmSpec) -> Result<VmSpec, ApiError> {

@@ -1,11 +1,13 @@
 //! Conditions of a VM that several commands check, and their errors.
 //!
-//! Commands check whether a VM is busy through [`crate::operations::conflicts`].
+//! Commands check whether a VM is busy through [`crate::conflicts`].
 
-use drover_proto::v1::{Vm, VmPriority, VmState};
+use drover_proto::v1::{Reason, Vm, VmDevice, VmDeviceState, VmPriority, VmState};
 use drover_proto::{ApiError, Code};
 
-use crate::state::{arrival_migration, epoch_of, spec_of};
+use crate::levels::FAILOVER;
+use crate::limits::RESTARTS_MAX;
+use crate::state::{State, arrival_migration, epoch_of, spec_of};
 
 /// Whether the cluster must keep the VM running, at least on its own host. See also [`fails_over`].
 pub(crate) fn is_highly_available(vm: &Vm) -> bool {
@@ -68,4 +70,33 @@ pub(crate) fn stale_epoch(field: &str, given: u64, vm: &Vm) -> ApiError {
 /// Whether the VM's agent has reported that its VMM does not answer.
 pub(crate) fn is_unresponsive(vm: &Vm) -> bool {
     (vm.reason.as_ref()).is_some_and(|why| why.code == Code::VmmUnresponsive.as_str())
+}
+
+/// Whether a restart cannot help (a kernel that cannot be loaded, a damaged snapshot), or an administrator has to
+/// decide.
+pub fn is_permanent(why: &Reason) -> bool {
+    let codes = [
+        Code::KernelInvalid,
+        Code::BootNotFound,
+        Code::SnapshotDamaged,
+        Code::Held,
+    ];
+    codes.iter().any(|code| code.as_str() == why.code)
+}
+
+/// Whether the run did not start because its disk is still locked by the previous run or by the storage server. Does
+/// not count as an attempt.
+pub fn is_disk_locked(why: &Reason) -> bool {
+    why.code == Code::DiskLocked.as_str()
+}
+
+/// Whether the failed VM may be restarted.
+pub fn may_restart(state: &State, vm: &Vm) -> bool {
+    is_highly_available(vm) && (state.feature_level >= FAILOVER || vm.restarts < RESTARTS_MAX)
+        || has_autostart(vm) && has_reason(vm, Code::DiskLocked)
+}
+
+/// Whether an attached disk has a problem: the guest waits for it, or may have lost writes.
+pub fn has_disk_problem(device: &VmDevice) -> bool {
+    device.state() != VmDeviceState::Failed && device.reason.is_some() && !device.volume.is_empty()
 }

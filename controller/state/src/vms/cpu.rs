@@ -25,9 +25,9 @@ use drover_proto::v1::{Host, HostSpec, KvmCpu, Obstacle, RunCpu, Vm, VmSpec};
 
 use crate::levels::{CPU_VENDORS, HOST_ONLY_FLAGS, KVM_CPUS, OPTIONAL_CPU_FEATURES};
 use crate::reasons::unsuitable;
-use crate::scheduling::purpose::Purpose;
 use crate::state::{State, arrival_migration, host_of, spec_of};
 use crate::vms::host_only_flags::is_host_only;
+use crate::vms::purpose::Purpose;
 use crate::vms::run_cpu::{self, UnscaledRates};
 
 /// Features of the x86-64 psABI levels above the baseline, with all their names.

@@ -2,9 +2,9 @@
 
 use drover_proto::v1::{Vm, VmPower, VmState};
 
-use crate::apply::{is_permanent, may_restart};
-use crate::hosts::fencing::awaits_power_cut;
 use crate::state::{State, host_of, occupies, spec_of};
+use crate::vms::checks::{is_permanent, may_restart};
+use crate::vms::lost_runs::awaits_power_cut;
 use crate::vms::restore_waits::may_run_elsewhere;
 
 /// The power state according to `state` at the cluster time `now_ms`. Only a linearizable read may report it.

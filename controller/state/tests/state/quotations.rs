@@ -27,7 +27,7 @@ const ALLOWED: &[(&str, usize)] = &[
     ("scheduling/admission.rs", 1),
     ("scheduling/placement.rs", 1),
     ("scheduling/start_queue/hosts.rs", 3),
-    ("state/dependents.rs", 1),
+    ("dependents.rs", 1),
     ("storage/images.rs", 1),
     ("storage/pool_scan.rs", 2),
     ("storage/volume_moves.rs", 1),

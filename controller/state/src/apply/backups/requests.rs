@@ -14,8 +14,8 @@ use crate::backups::health::{add_id, can_survey, has_id, protected};
 use crate::backups::settings::{check_freeze, check_prunable, check_writable};
 use crate::backups::tasks::{host_for, is_fatal, is_urgent, new_task};
 use crate::backups::{backups_not_found, checked_backup};
+use crate::conflicts::{Intent, check_free};
 use crate::fields;
-use crate::operations::conflicts::{Intent, check_free};
 use crate::state::backups::{TaskBy, store_of, work_of};
 use crate::vms::uuid::{self, uuid_of};
 

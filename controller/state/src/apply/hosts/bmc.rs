@@ -23,10 +23,10 @@ use super::bmc_identity::{check_bmc_identity, new_bmc};
 use crate::apply::{Applied, Tx, bounded};
 use crate::fields;
 use crate::hosts::check_not_switching_off;
-use crate::hosts::fencing::{is_lost, is_needed, power_cut};
 use crate::levels::{SELECTIVE_FENCING, SWITCH_ONS};
 use crate::limits::TEXT_BYTES_MAX;
 use crate::requests::labels::changed_labels;
+use crate::scheduling::fencing::{is_lost, is_needed, power_cut};
 use crate::state::{State, occupies};
 use crate::vms::checks::is_highly_available;
 

@@ -14,7 +14,7 @@ use drover_proto::Code;
 use drover_proto::v1::{BeginGracePeriod, CommandResponse, EndGracePeriod, MassLoss, Vm, VmState};
 
 use crate::apply::{Applied, Tx, applied, reason};
-use crate::hosts::fencing::explain_wait;
+use crate::scheduling::fencing::explain_wait;
 use crate::state::{State, host_of};
 use crate::vms::checks::fails_over;
 

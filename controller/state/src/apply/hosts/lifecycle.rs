@@ -15,7 +15,6 @@ use super::leases::host_lost_message;
 use crate::apply::storage::dropped_pools::dropped_pools;
 use crate::apply::{Applied, Tx, applied, reason};
 use crate::fields;
-use crate::hosts::fencing::explain_wait;
 use crate::hosts::identity::{check_host_ids, check_takeover};
 use crate::hosts::{check_not_switching_off, id_changed};
 use crate::levels::{
@@ -23,6 +22,7 @@ use crate::levels::{
 };
 use crate::limits::{EARLIER_BOOTS_MAX, HOSTS_MAX, TEXT_BYTES_MAX};
 use crate::requests::validate;
+use crate::scheduling::fencing::explain_wait;
 use crate::state::{epoch_of, spec_of};
 
 impl Tx<'_> {

@@ -5,13 +5,13 @@ use drover_proto::v1::{EvacuateVm, NoteOutage, NoteStrandedVm, Reason, Vm, VmSta
 
 use crate::apply::vms::restarts::explain_restart;
 use crate::apply::{Applied, Tx, bounded, reason};
-use crate::hosts::fencing::relies_on_bmc;
 use crate::hosts::outages::{is_outage, may_end_run};
 use crate::levels::POOL_STALLS;
 use crate::scheduling::placement::select_host;
 use crate::state::{epoch_of, host_of, spec_of};
 use crate::storage::snapshots::start_purpose;
 use crate::vms::checks::{awaits_first_report, stale_epoch, wrong_vm_state};
+use crate::vms::lost_runs::relies_on_bmc;
 
 impl Tx<'_> {
     pub(crate) fn note_outage(&mut self, note: &NoteOutage) -> Applied {

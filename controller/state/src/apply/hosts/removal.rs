@@ -8,12 +8,12 @@ use drover_proto::v1::{
 use drover_proto::{ApiError, Code, text};
 
 use crate::apply::{Applied, Tx, reason};
+use crate::dependents::{check_host_unused, check_host_without_runs};
 use crate::fields::invalid;
 use crate::hosts::has_pool;
 use crate::levels::{HOST_DATA, ISSUE_FLOOR};
 use crate::limits::REMOVED_HOSTS_MAX;
 use crate::reasons::with_code;
-use crate::state::dependents::{check_host_unused, check_host_without_runs};
 use crate::state::index::{By, VmBy};
 use crate::state::{is_importing, snapshot_number, spec_of};
 use crate::storage::host_data::{Item, items_on};

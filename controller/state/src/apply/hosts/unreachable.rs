@@ -14,7 +14,7 @@ use drover_proto::{ApiError, Code};
 
 use crate::apply::{Applied, Tx, bounded};
 use crate::hosts::check_not_switching_off;
-use crate::hosts::fencing::runs_to_end;
+use crate::scheduling::fencing::runs_to_end;
 
 impl Tx<'_> {
     pub(crate) fn note_unreachable(&mut self, note: &NoteUnreachable) -> Applied {

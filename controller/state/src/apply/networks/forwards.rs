@@ -4,10 +4,10 @@ use drover_proto::v1::{AddPortForwardRequest, PortForward, RemovePortForwardRequ
 use drover_proto::{ApiError, Code};
 
 use crate::apply::{Applied, Tx};
+use crate::conflicts::{Intent, check_free};
 use crate::fields::{check_range, invalid};
 use crate::limits::FORWARDS_MAX;
 use crate::networks::forwards::{check_port, port_text, target_in};
-use crate::operations::conflicts::{Intent, check_free};
 use crate::state::index::By;
 
 fn position(forwards: &[PortForward], udp: bool, port: u32) -> Result<usize, usize> {

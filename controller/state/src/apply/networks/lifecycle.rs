@@ -8,10 +8,10 @@ use drover_proto::v1::{
 use drover_proto::{ApiError, Code};
 
 use crate::apply::{Applied, Tx, applied};
+use crate::dependents::check_network_unused;
 use crate::fields::quoted;
 use crate::limits::NETWORKS_MAX;
 use crate::networks::{self, forwards, gateway_choice, gateways, nat_options};
-use crate::state::dependents::check_network_unused;
 
 /// An upper bound on the number of controllers, even during a replacement.
 const CONTROLLERS_MAX: usize = 64;

@@ -5,11 +5,11 @@ use drover_proto::{ApiError, Code, text};
 
 use crate::apply::vms::devices::find_own_nic;
 use crate::apply::{Applied, Tx};
+use crate::conflicts::{Intent, check_free};
 use crate::fields::invalid;
 use crate::levels::ADDRESS_CHANGES;
 use crate::networks::nic_options::has_run;
 use crate::networks::{addresses, nic_options};
-use crate::operations::conflicts::{Intent, check_free};
 use crate::state::{host_of, occupies, spec_of};
 
 /// The NIC named in the request, or else the VM's only NIC.

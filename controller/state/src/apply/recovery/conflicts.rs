@@ -17,11 +17,12 @@ use drover_proto::v1::command::Kind;
 use drover_proto::v1::{Vm, VmDisk, VmNic, VmState};
 use drover_proto::{ApiError, Code, text};
 
+use crate::apply::Tx;
 use crate::apply::hosts::leases::never_fails_over;
-use crate::apply::{Tx, is_permanent, may_restart};
 use crate::levels::{SAFE_RESTORES, WITNESSES};
 use crate::reasons::vm_name;
 use crate::state::{State, epoch_of, occupies, spec_of, specs_of};
+use crate::vms::checks::{is_permanent, may_restart};
 use crate::vms::disk_order;
 use crate::vms::slots::assign_slots;
 

@@ -20,10 +20,10 @@ use drover_proto::{ApiError, Code, text};
 
 use super::volumes::{answer, unknown_news};
 use crate::apply::{Applied, Tx, bounded, reason};
+use crate::conflicts::{Intent, check_free};
+use crate::dependents::check_volume_resizable;
 use crate::fields;
-use crate::operations::conflicts::{Intent, check_free};
 use crate::reasons::with_code;
-use crate::state::dependents::check_volume_resizable;
 use crate::state::{State, snapshot_number, specs_of};
 use crate::storage::growth::{check_fits, check_users_idle, is_oversized};
 

@@ -8,13 +8,13 @@ use drover_proto::v1::{
 use drover_proto::{ApiError, Code, text};
 
 use crate::apply::{Applied, Tx, applied, bounded, reason};
+use crate::conflicts::{Intent, check_free};
+use crate::dependents::check_snapshot_unused;
 use crate::fields::{self, quoted};
 use crate::hosts::has_pool;
 use crate::levels::DISK_SNAPSHOTS;
 use crate::limits::{POOL_DEFAULT, SNAPSHOTS_MAX, SNAPSHOTS_OF_VM_MAX};
-use crate::operations::conflicts::{Intent, check_free};
 use crate::reasons::with_code;
-use crate::state::dependents::check_snapshot_unused;
 use crate::state::index::By;
 use crate::state::{State, epoch_of, host_of, snapshot_number, spec_of};
 use crate::storage::disk_snapshots::{check_agent, is_at_rest, place_snapshot, written_volumes};

@@ -7,9 +7,9 @@ use drover_proto::v1::{
 use drover_proto::{ApiError, Code};
 
 use crate::apply::{Applied, Tx};
+use crate::conflicts::{Intent, check_free};
 use crate::fields::quoted;
 use crate::migrations::following::{automatic_moves, followers, gatherable, takes_followers};
-use crate::operations::conflicts::{Intent, check_free};
 use crate::operations::kinds::DISK_ATTACHMENT;
 use crate::scheduling::vm_moves::requested_moves;
 use crate::state::{host_of, occupies, spec_of};

@@ -10,14 +10,14 @@ use drover_proto::v1::{
 use drover_proto::{ApiError, Code, text};
 
 use crate::apply::{Applied, Tx, applied, bounded, reason};
+use crate::conflicts::{Intent, check_free};
+use crate::dependents::check_volume_unused;
 use crate::fields::{invalid, quoted};
 use crate::hosts::has_pool;
 use crate::levels::{FINAL_FAILURES, FOLLOWING_VOLUMES, LOCAL_POOLS, VOLUME_IDENTITIES};
 use crate::limits::VOLUMES_MAX;
-use crate::operations::conflicts::{Intent, check_free};
 use crate::reasons::{stored, with_code};
 use crate::requests::validate;
-use crate::state::dependents::check_volume_unused;
 use crate::state::{content_to_fill, spec_of};
 use crate::storage::growth::check_fits;
 use crate::storage::local_pools::unavailable_reason;

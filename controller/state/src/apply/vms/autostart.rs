@@ -3,9 +3,9 @@
 
 use drover_proto::v1::{Reason, VmState};
 
-use crate::apply::{Tx, is_permanent, may_restart};
+use crate::apply::Tx;
 use crate::levels::AUTOSTART;
-use crate::vms::checks::{has_autostart, is_highly_available};
+use crate::vms::checks::{has_autostart, is_highly_available, is_permanent, may_restart};
 
 impl Tx<'_> {
     /// Ends a run that the VM's host no longer reports, with the reason `why`.

@@ -9,16 +9,16 @@ use drover_proto::v1::{FailOverVm, Reason, RestartPolicy, SetVmAvailabilityReque
 use drover_proto::{ApiError, Code};
 
 use crate::apply::{Applied, Tx, reason};
+use crate::conflicts::{Intent, check_free};
 use crate::fields;
-use crate::hosts::fencing::awaits_power_cut;
 use crate::levels::FAILOVER;
-use crate::limits::{HEALTHY_MS, LOCK_PAUSE_MS, RESTART_PAUSE_MS, RESTART_PAUSE_MS_MAX, RESTARTS_MAX};
-use crate::operations::conflicts::{Intent, check_free};
+use crate::limits::{HEALTHY_MS, LOCK_PAUSE_MS, RESTART_PAUSE_MS, RESTART_PAUSE_MS_MAX};
 use crate::requests::validate;
-use crate::state::{State, epoch_of, host_of, is_committed, spec_of};
+use crate::state::{epoch_of, host_of, spec_of};
 use crate::vms::checks::{
-    fails_over, has_autostart, has_reason, is_highly_available, stale_epoch, wrong_vm_state,
+    has_autostart, is_disk_locked, is_highly_available, is_permanent, stale_epoch, wrong_vm_state,
 };
+use crate::vms::lost_runs::needs_failover;
 use crate::vms::own_host::own_host_only;
 
 impl Tx<'_> {
@@ -145,48 +145,9 @@ fn restart_pause_ms(restarts: u32) -> u64 {
     doubled.unwrap_or(u64::MAX).min(RESTART_PAUSE_MS_MAX)
 }
 
-/// Whether a restart cannot help (a kernel that cannot be loaded, a damaged snapshot), or an administrator has to
-/// decide.
-pub fn is_permanent(why: &Reason) -> bool {
-    let codes = [
-        Code::KernelInvalid,
-        Code::BootNotFound,
-        Code::SnapshotDamaged,
-        Code::Held,
-    ];
-    codes.iter().any(|code| code.as_str() == why.code)
-}
-
-/// Whether the run did not start because its disk is still locked by the previous run or by the storage server. Does
-/// not count as an attempt.
-pub fn is_disk_locked(why: &Reason) -> bool {
-    why.code == Code::DiskLocked.as_str()
-}
-
 /// Whether the VM retries while its disk is locked. After a power cut the storage server may still hold the old locks.
 pub(super) fn waits_for_locks(vm: &Vm) -> bool {
     is_highly_available(vm) || has_autostart(vm)
-}
-
-/// Whether the failed VM may be restarted.
-pub fn may_restart(state: &State, vm: &Vm) -> bool {
-    is_highly_available(vm) && (state.feature_level >= FAILOVER || vm.restarts < RESTARTS_MAX)
-        || has_autostart(vm) && has_reason(vm, Code::DiskLocked)
-}
-
-/// Whether the VM must start on another host: its own is down, and neither a grace period nor a hand-over in progress can
-/// still save the run.
-pub fn needs_failover(state: &State, vm: &Vm) -> bool {
-    let may_be_saved = || {
-        let migration = state.migration(&vm.migration);
-        migration.is_some_and(|migration| !is_committed(migration))
-    };
-    vm.state() == VmState::Unknown
-        && fails_over(vm)
-        && state.grace_period().is_none()
-        && !state.host_is_up(host_of(vm))
-        && !awaits_power_cut(state, vm)
-        && !may_be_saved()
 }
 
 #[cfg(test)]

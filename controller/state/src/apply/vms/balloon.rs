@@ -11,8 +11,8 @@ use drover_proto::v1::{Balloon, SetVmMemory, Vm, VmSpec};
 use drover_proto::{ApiError, Code};
 
 use crate::apply::{Applied, Tx};
+use crate::conflicts::{Intent, check_free};
 use crate::limits::MEMORY_MIB_MIN;
-use crate::operations::conflicts::{Intent, check_free};
 use crate::state::spec_of;
 
 impl Tx<'_> {

@@ -17,17 +17,17 @@ use drover_proto::v1::{BootMode, Host, Reason, TrashKind, Vm, VmDisk, VmSpec, Vm
 use drover_proto::{ApiError, Code, slots, text};
 
 use crate::apply::Tx;
+use crate::conflicts::{Intent, check_free, is_free};
 use crate::fields::invalid;
 use crate::hosts::has_pool;
 use crate::limits::{NAME_BYTES_MAX, POOL_DEFAULT, UEFI_VARIABLES_BYTES, VOLUMES_MAX, assignable_slots};
-use crate::operations::conflicts::{Intent, check_free, is_free};
 use crate::scheduling::affinity::has_labels;
 use crate::scheduling::placement;
-use crate::scheduling::purpose::Purpose;
 use crate::state::{State, host_of, occupies, spec_of};
 use crate::storage::local_pools::is_local;
 use crate::storage::variables::boot_volume;
 use crate::storage::volumes::check_pool_of;
+use crate::vms::purpose::Purpose;
 use crate::vms::slots::assign_slots;
 use crate::vms::{boot, disk_order};
 

@@ -13,10 +13,10 @@ use super::boot::{add_variables, check_cd_change, check_drive_slots, check_feasi
 use super::devices::change_io_limits;
 use super::protection::check_can_protect;
 use crate::apply::{Applied, Tx};
+use crate::conflicts::{Intent, check_free};
 use crate::fields::{self, quoted};
 use crate::levels::{BOOT_CHOICES, HOST_DATA};
 use crate::migrations::migration_policy::changed_policy;
-use crate::operations::conflicts::{Intent, check_free};
 use crate::requests::labels::changed_labels;
 use crate::requests::validate;
 use crate::scheduling::affinity::check_rules;

@@ -23,19 +23,20 @@ use drover_proto::{ApiError, Code, text};
 use super::boot::check_detachable;
 use super::restarts::{check_restartable, explain_restart};
 use crate::apply::{Applied, Tx, bounded, reason};
+use crate::conflicts::{Intent, check_free};
 use crate::fields::{quoted, truncate};
 use crate::levels::{ALL_CONFLICTS, FAILOVER, HOST_DATA, LOST_SHUTDOWNS, PENDING_DETACHES};
 use crate::limits::{
     IO_PATH_BYTES_MAX, MAC_CHARS, NAME_BYTES_MAX, NIC_ADDRESSES_MAX, SLOTS_MAX, assignable_slots,
 };
 use crate::networks::{self, addresses};
-use crate::operations::conflicts::{Intent, check_free};
 use crate::reasons::stored;
 use crate::requests::validate;
 use crate::scheduling::placement;
-use crate::scheduling::purpose::Purpose;
 use crate::state::{epoch_of, host_of, is_committed, occupies, spec_of};
 use crate::storage::volumes;
+use crate::vms::checks::has_disk_problem;
+use crate::vms::purpose::Purpose;
 use crate::vms::slots::assign_slots;
 use crate::vms::{disk_order, io_limits, serials};
 
@@ -530,11 +531,6 @@ impl Tx<'_> {
         self.force_restart(name);
         Ok(self.vm_response(name, true))
     }
-}
-
-/// Whether an attached disk has a problem: the guest waits for it, or may have lost writes.
-pub fn has_disk_problem(device: &VmDevice) -> bool {
-    device.state() != VmDeviceState::Failed && device.reason.is_some() && !device.volume.is_empty()
 }
 
 /// Limits the size of an agent's report.

@@ -10,12 +10,11 @@
 use drover_proto::Code;
 use drover_proto::v1::{CancelStart, NoteHostProblem, Reason, VmState};
 
-use super::availability::is_disk_locked;
 use crate::apply::{Applied, Tx, bounded, reason};
 use crate::levels::HOST_PROBLEMS;
 use crate::limits::{FAILED_HOSTS_MAX, SUSPECT_MS};
 use crate::state::{epoch_of, host_of};
-use crate::vms::checks::{awaits_first_report, has_reason, stale_epoch, wrong_vm_state};
+use crate::vms::checks::{awaits_first_report, has_reason, is_disk_locked, stale_epoch, wrong_vm_state};
 
 impl Tx<'_> {
     pub(crate) fn note_host_problem(&mut self, note: &NoteHostProblem) -> Applied {

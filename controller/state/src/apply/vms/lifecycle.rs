@@ -20,30 +20,30 @@ use drover_proto::v1::{
 };
 use drover_proto::{ApiError, Code, text};
 
-use super::availability::{is_disk_locked, waits_for_locks};
+use super::availability::waits_for_locks;
 use super::boot::{add_variables, asks_for_firmware, check_feasible};
 use super::restarts::explain_restart;
 use crate::apply::hosts::leases::{host_lost_message, is_left_alone};
 use crate::apply::storage::failed_restores::check_no_cancelled_restore;
 use crate::apply::storage::lost_volumes::check_no_lost_volumes;
-use crate::apply::{Applied, Tx, bounded, is_permanent, may_restart, reason};
+use crate::apply::{Applied, Tx, bounded, reason};
+use crate::conflicts::{Intent, check_free, check_not_being_restored};
 use crate::fields::{self, listed, quoted};
 use crate::hosts::cluster_shutdown::check_not_shut_down;
 use crate::levels::{ADDRESS_CHANGES, SAVED_VOLUME_OWNERS};
 use crate::limits::{MODEL_RNG, RESET_INTERVAL_MS, RETIRED_MAX, VMS_MAX};
 use crate::networks::addresses;
-use crate::operations::conflicts::{Intent, check_free, check_not_being_restored};
 use crate::reasons::{stored, with_code};
 use crate::requests::validate;
 use crate::scheduling::cordons::is_sent_away;
 use crate::scheduling::placement;
-use crate::scheduling::purpose::Purpose;
 use crate::state::{epoch_of, host_of, is_committed, occupies, snapshot_number, spec_of};
 use crate::storage::disk_snapshots::disk_restore_of;
 use crate::storage::snapshots::start_purpose;
 use crate::storage::{images, volumes};
-use crate::vms::checks::{stale_epoch, wrong_vm_state};
+use crate::vms::checks::{is_disk_locked, is_permanent, may_restart, stale_epoch, wrong_vm_state};
 use crate::vms::left_behind::{left_behind, outliving_snapshots};
+use crate::vms::purpose::Purpose;
 use crate::vms::restore_waits::check_runs_nowhere_else;
 use crate::vms::{boot, cloud, cpu, serials};
 

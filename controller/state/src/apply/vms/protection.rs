@@ -15,7 +15,7 @@ use drover_proto::{ApiError, Code, text};
 
 use crate::apply::storage::volumes::answer;
 use crate::apply::{Applied, Tx};
-use crate::operations::conflicts::{Intent, check_free, check_not_being_restored};
+use crate::conflicts::{Intent, check_free, check_not_being_restored};
 use crate::reasons::vm_name;
 use crate::state::{State, spec_of};
 use crate::storage::host_data::{Item, belongs_to, data_on};

@@ -13,8 +13,8 @@ use drover_proto::v1::{RestartVmRequest, StartVm, Vm, VmState};
 use drover_proto::{ApiError, Code, text};
 
 use crate::apply::{Applied, Tx, reason};
+use crate::conflicts::{Intent, check_free};
 use crate::fields::invalid;
-use crate::operations::conflicts::{Intent, check_free};
 use crate::reasons::stored;
 use crate::scheduling::placement::check_next_run;
 use crate::state::{host_of, occupies, spec_of};

@@ -13,8 +13,8 @@ use super::action::{
 };
 use crate::backups::problems::store_failure;
 use crate::backups::tasks::{host_for, is_passing};
+use crate::conflicts::{Intent, is_free};
 use crate::levels::FINAL_FAILURES;
-use crate::operations::conflicts::{Intent, is_free};
 use crate::state::backups::{MAINTAIN_STEP, TAKE_STEP, awaits_commit, is_read, job_id, staged};
 use crate::state::{State, host_of, occupies, spec_of};
 

@@ -12,8 +12,8 @@ use drover_proto::v1::{
 use super::action::{Action, Claim, Layer, OwnVms, add_subject, bind_vm, is_temporary, vm_of};
 use super::snapshots::Take;
 use super::volumes::deletion;
+use crate::dependents::check_image_unused;
 use crate::state::State;
-use crate::state::dependents::check_image_unused;
 use crate::state::index::VmBy;
 
 /// The step types available to client-driven operations.

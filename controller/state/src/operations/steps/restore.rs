@@ -14,8 +14,8 @@ use super::action::{
     Action, Layer, ProgressSource, Status, Work, add_subject, bind_vm, cancelled, failed, vm_of,
 };
 use super::snapshots::add_snapshot;
+use crate::conflicts::backup_restore_of;
 use crate::levels::FINAL_FAILURES;
-use crate::operations::conflicts::backup_restore_of;
 use crate::state::backups::work_of;
 use crate::state::{State, host_of, occupies, spec_of};
 use crate::storage::disk_snapshots::{disk_restore_of, restore_host};

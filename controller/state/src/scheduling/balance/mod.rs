@@ -14,14 +14,14 @@ use drover_proto::v1::{BalanceMove, BalancePlan, Vm, VmState};
 
 pub use self::cpu::{CpuUse, CpuUses, SUSTAINED_MINUTES};
 use crate::backups::tasks::is_being_backed_up;
+use crate::conflicts::{Intent, is_free};
 use crate::networks::dropped_traffic::is_blocked_on;
-use crate::operations::conflicts::{Intent, is_free};
 use crate::scheduling::affinity::broken_rules;
 use crate::scheduling::leaving::assign_to;
 use crate::scheduling::placement;
-use crate::scheduling::purpose::Purpose;
 use crate::state::{State, forbids_return, host_of, is_committed, is_ended, spec_of};
 use crate::storage::local_pools::has_local_disks;
+use crate::vms::purpose::Purpose;
 
 /// Maximum number of migrations in one plan.
 const MOVES_MAX: usize = 8;

@@ -5,13 +5,15 @@ use std::cmp::Reverse;
 use drover_proto::Code;
 use drover_proto::v1::{HostState, Vm, VmState};
 
-use crate::apply::{is_permanent, may_restart, needs_failover};
 use crate::hosts::host_name;
 use crate::levels::FAILOVER;
 use crate::limits::RESET_INTERVAL_MS;
 use crate::scheduling::affinity::required_groups;
 use crate::state::{State, host_of, occupies, spec_of};
-use crate::vms::checks::{awaits_first_report, fails_over, has_reason, priority_rank};
+use crate::vms::checks::{
+    awaits_first_report, fails_over, has_reason, is_permanent, may_restart, priority_rank,
+};
+use crate::vms::lost_runs::needs_failover;
 
 /// A VM in the queue.
 #[derive(Clone, Copy)]

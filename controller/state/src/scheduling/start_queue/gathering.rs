@@ -12,10 +12,10 @@ use crate::migrations::following::{automatic_moves, gatherable, ready_followers,
 use crate::operations::kinds::VM_MOVE;
 use crate::operations::table::{OperationBy, id_of};
 use crate::scheduling::placement::select_host;
-use crate::scheduling::purpose::Purpose;
 use crate::scheduling::vm_moves::nearest_host;
 use crate::state::{State, occupies, spec_of};
 use crate::storage::volume_moves::group_of;
+use crate::vms::purpose::Purpose;
 use crate::vms::uuid::uuid_of;
 
 /// Backoff after a failed or cancelled move, in ms. It doubles with each further failure, up to about an hour.

@@ -2,7 +2,7 @@
 //!
 //! The activities are read from the objects, not from stored operations, so the table holds at every feature level. Its
 //! decisions are part of the replicated state: changing a row, or the order within one, needs a new level.
-//! `command_conflicts` adds the conflicts with operations that the records of VMs and volumes do not show.
+//! `operations::command_conflicts` adds the conflicts with operations that the records of VMs and volumes do not show.
 
 use drover_proto::v1::{BackupTask, Snapshot, Vm, VmDevice, VmDeviceState, VmDisk, VmState, Volume};
 use drover_proto::{ApiError, Code, text};
@@ -175,7 +175,7 @@ pub(crate) fn check_not_being_restored(state: &State, field: &str, vm: &Vm) -> R
     })
 }
 
-pub(super) fn being_restored(object: &str, task: &BackupTask) -> ApiError {
+pub(crate) fn being_restored(object: &str, task: &BackupTask) -> ApiError {
     let message = format!(
         "{object} is being restored from a backup; wait until operation o{} has ended, or cancel it",
         task.number

@@ -9,7 +9,7 @@
 //! A power cut ends all guests of the host. So it is immediate only if a VM of row 2 benefits and the host has no VM of
 //! row 3. All guests of an unreachable host belong to row 3, because their leases may be valid.
 
-use drover_proto::v1::{BmcIdentity, Host, HostState, RunId, Vm, VmDisk, VmState};
+use drover_proto::v1::{Host, HostState, RunId, Vm, VmState};
 use drover_proto::{ApiError, Code};
 
 use crate::levels::SELECTIVE_FENCING;
@@ -19,6 +19,7 @@ use crate::scheduling::start_queue::fit_together;
 use crate::state::{State, epoch_of, host_of, is_committed, occupies, spec_of};
 use crate::storage::snapshots::start_purpose;
 use crate::vms::checks::{has_reason, is_highly_available, priority_rank};
+use crate::vms::lost_runs::{awaits_power_cut, relies_on_bmc};
 
 /// How long a lost host has to return before a [`PowerCut::Delayed`], in ms. Enough for a slow restart of its agent.
 pub const POWER_CUT_DELAY_MS: u64 = 60_000;
@@ -122,20 +123,6 @@ pub(crate) fn explain_wait(state: &State, vm: &Vm) -> Option<String> {
     ))
 }
 
-/// Whether the VM's lost run is considered ended only after the BMC has answered. Also applies to a run that was
-/// stopped after its host was lost.
-pub fn awaits_power_cut(state: &State, vm: &Vm) -> bool {
-    let bmc = state.host(host_of(vm)).and_then(|host| host.bmc.as_ref());
-    let since_ms = bmc.map_or(0, |bmc| bmc.switching_off_ms);
-    since_ms != 0 && (occupies(vm) || vm.changed_ms >= since_ms) && !is_fenced_by_storage(state, vm)
-}
-
-/// Whether fencing the VM relies on its host's BMC to prevent late writes. Lease expiry alone is then not enough.
-pub(crate) fn relies_on_bmc(state: &State, vm: &Vm) -> bool {
-    let bmc = state.host(host_of(vm)).and_then(|host| host.bmc.as_ref());
-    bmc.is_some_and(|bmc| bmc.identity() != BmcIdentity::Mismatch) && !is_fenced_by_storage(state, vm)
-}
-
 /// Which of the `expired` runs on an unreachable host end now: all that are stopping, and one VM or required affinity group.
 /// A run that no other host can replace stays, because its guest continues with its memory when the agent returns.
 pub fn runs_to_end(state: &State, host: &str, expired: &[RunId]) -> Vec<RunId> {
@@ -183,16 +170,6 @@ fn first_group_that_fits<'a>(state: &State, mut vms: Vec<&'a Vm>) -> Vec<&'a Vm>
         }
     }
     Vec::new()
-}
-
-/// Only Ceph is trusted to fence writers. Fencing in a folder pool depends on its file system and on settings that the
-/// cluster cannot see, and an NBD server does not fence at all.
-fn is_fenced_by_storage(state: &State, vm: &Vm) -> bool {
-    let is_fenced = |disk: &VmDisk| {
-        let volume = state.volume(&disk.volume);
-        disk.read_only || volume.is_some_and(|volume| state.ceph_pools.contains_key(&volume.pool))
-    };
-    state.feature_level >= SELECTIVE_FENCING && !vm.without_lease && spec_of(vm).disks.iter().all(is_fenced)
 }
 
 #[cfg(test)]

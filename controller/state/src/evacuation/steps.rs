@@ -12,24 +12,24 @@ use drover_proto::v1::{
 };
 use drover_proto::{ApiError, Code, text};
 
-use crate::apply::{apply, has_disk_problem};
-use crate::hosts::fencing::relies_on_bmc;
+use crate::apply::apply;
+use crate::conflicts::{Intent, is_free};
 use crate::hosts::host_name;
 use crate::hosts::outages::{Problem, Resource, is_in_pool, is_outage, may_end_run};
 use crate::migrations::migration_policy::automatic_plan;
 use crate::migrations::preflight::preflight;
 use crate::networks::dropped_traffic::is_blocked_on;
-use crate::operations::conflicts::{Intent, is_free};
 use crate::scheduling::admission::restart_order;
 use crate::scheduling::affinity::{are_together, group_members};
 use crate::scheduling::drain::migrations_at_once;
 use crate::scheduling::leaving::assign_to;
 use crate::scheduling::placement::select_host_among;
-use crate::scheduling::purpose::Purpose;
 use crate::scheduling::start_queue::reserved_before;
 use crate::state::index::By;
 use crate::state::{State, epoch_of, host_of, occupies, spec_of};
-use crate::vms::checks::priority_rank;
+use crate::vms::checks::{has_disk_problem, priority_rank};
+use crate::vms::lost_runs::relies_on_bmc;
+use crate::vms::purpose::Purpose;
 
 /// How long a guest's storage must be dead before the VM is restarted, in ms. Storage servers fail over faster.
 const RESTART_AFTER_MS: u64 = 60_000;
