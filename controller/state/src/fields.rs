@@ -133,7 +133,11 @@ pub(crate) fn text(field: &str, text: &str) -> Result<(), ApiError> {
     check_size(field, text.len(), "bytes", TEXT_BYTES_MAX)
 }
 
-pub(crate) fn image_name(field: &str, value: &str) -> Result<(), ApiError> {
+/// Validates the name of an image.
+///
+/// # Errors
+/// `invalid_argument` for `field`.
+pub fn image_name(field: &str, value: &str) -> Result<(), ApiError> {
     let well_formed = !value.is_empty()
         && value.len() <= IMAGE_NAME_BYTES_MAX
         && !value.starts_with('.')

@@ -11,8 +11,7 @@
 
 use drover_proto::cpu::CLUSTER_PROFILE;
 use drover_proto::firewall::names_connect;
-use drover_proto::levels::{Leveled, level_of_fields, of_new_volume};
-use drover_proto::v1::Receipt;
+use drover_proto::levels::{level_of_fields, of_new_volume};
 use drover_proto::v1::command::Kind;
 
 /// The level that this version supports.
@@ -383,10 +382,4 @@ pub fn level_of(kind: &Kind) -> u32 {
     of_values
         .max(kind.first_level())
         .max(level_of_fields(kind.fields()))
-}
-
-/// The receipt without the fields that controllers of `feature_level` do not know.
-pub fn receipt_for_level(mut receipt: Receipt, feature_level: u32) -> Receipt {
-    receipt.strip_to(feature_level);
-    receipt
 }

@@ -58,12 +58,12 @@ pub use desired::grant_scope::GrantScope;
 pub use desired::grants;
 pub use desired::host_view::{HostView, desired};
 pub use desired::touched::Topic;
-pub use fields::quoted;
+pub use fields::{image_name as check_image_name, quoted};
 pub use firewall::host_problem as firewall_problem;
 pub use firewall::lists::FirewallReader;
 pub use hosts::identity::{check_host_ids, check_takeover};
 pub use hosts::{check_not_switching_off, drain_phase, has_pool, id_changed, is_own_drain};
-pub use migrations::recent_times::{commit_us, pause_us, round_trip_us, state_us};
+pub use migrations::recent_times::round_trip_us;
 pub use networks::forwards::port_in_use;
 pub use notifications::targets::{checked_target, shown_target};
 pub use operations::{Operation, ProgressSource, operation_not_found};
@@ -101,11 +101,3 @@ pub use vms::power::power;
 pub use vms::restore_waits::with_restore_wait;
 pub use vms::run_cpu::UnscaledRates;
 pub use vms::uuid::uuid_of;
-
-/// Validates the name of a new image, by the same rule as the image names in VMs and volumes.
-///
-/// # Errors
-/// `invalid_argument` for `field`.
-pub fn check_image_name(field: &str, name: &str) -> Result<(), drover_proto::ApiError> {
-    fields::image_name(field, name)
-}

@@ -29,11 +29,6 @@ pub enum Step {
     Start,
 }
 
-/// Like [`step_at`], but assumes that the timeout for operations has not expired.
-pub fn next_step(state: &State, has_waited: bool) -> Option<Step> {
-    step_at(state, has_waited, 0)
-}
-
 /// The step that is due at `now_ms`, if any. `has_waited`: [`most_hosts_rebooted`] has been true for long enough.
 pub fn step_at(state: &State, has_waited: bool, now_ms: u64) -> Option<Step> {
     let shutdown = state.shutdown()?;

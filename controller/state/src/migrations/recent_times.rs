@@ -65,18 +65,3 @@ fn second_largest_of_cluster(state: &State, part: Part) -> u32 {
     times.sort_unstable_by(|one, other| other.cmp(one));
     times.get(1).or(times.first()).copied().unwrap_or(0)
 }
-
-/// Time for commit and resume in the cluster's last migrations, µs. Plans use it below feature level [`ROUTE_TIMES`].
-pub fn commit_us(state: &State) -> u32 {
-    second_largest_of_cluster(state, COMMIT)
-}
-
-/// Like [`commit_us`], for pausing the vCPUs.
-pub fn pause_us(state: &State) -> u32 {
-    second_largest_of_cluster(state, PAUSE)
-}
-
-/// Like [`commit_us`], for saving and restoring the device state.
-pub fn state_us(state: &State) -> u32 {
-    second_largest_of_cluster(state, STATE)
-}

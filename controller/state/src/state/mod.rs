@@ -295,12 +295,7 @@ impl State {
         self.removed_hosts.get(host).map(|removed| removed.removed_ms)
     }
 
-    /// Whether the removal of `host` has revoked its certificate that was issued at `issued_s`, in Unix seconds.
-    pub fn is_host_certificate_revoked(&self, host: &str, issued_s: u64) -> bool {
-        self.host_certificate_revoked_ms(host, issued_s).is_some()
-    }
-
-    /// When the removal of `host` revoked its certificate of `issued_s`, in Unix milliseconds; `None` if it did not.
+    /// When the removal of `host` revoked its certificate of `issued_s` (Unix seconds), in Unix milliseconds; `None` if it did not.
     pub fn host_certificate_revoked_ms(&self, host: &str, issued_s: u64) -> Option<u64> {
         let removed = self.removed_hosts.get(host)?;
         let is_revoked = match removed.issued_until_s {

@@ -7,6 +7,7 @@ use crate::common::*;
 use crate::hosts::unreachable::{HEARD, MISSING, fence, note_unreachable};
 use crate::operations::steps::{begin_operation, cancel, clone_vm};
 use drover_proto::Code;
+use drover_proto::text::Messages;
 use drover_proto::v1::command::Kind;
 use drover_proto::v1::{
     AbortDrainRequest, AttachDisk, AttachNic, Balloon, BootMode, CancelStart, CloudInit, CloudInitChange,
@@ -16,7 +17,7 @@ use drover_proto::v1::{
     UncordonHostRequest, UpdateVmRequest, VmDevice, VmDeviceState, VmDevices, VmDisk, VmNic, VmState,
     VolumeUpdate,
 };
-use drover_state::levels::{FEATURE_LEVEL, FIRMWARE, IDENTITIES};
+use drover_state::levels::{FEATURE_LEVEL, FIRMWARE, IDENTITIES, TYPED_REASONS};
 use drover_state::{
     State, apply, broken_references, desired, epoch_of, grants, host_of, into_result, is_committed, occupies,
 };
@@ -1089,7 +1090,10 @@ proptest! {
         let mut state = cluster();
         for (at, step) in steps.iter().enumerate() {
             let mut command = command(7, format!("r{at}"), resolve(&state, step));
-            let first = apply(&mut state, &command).0;
+            let mut first = apply(&mut state, &command).0;
+            if state.feature_level() < TYPED_REASONS {
+                first.remove_details();
+            }
             let before = state.encode();
             command.now_ms += 1;
             prop_assert_eq!(apply(&mut state, &command), (first, vec![]));

@@ -261,8 +261,8 @@ fn host_removal_holds_if_the_clock_steps_back_before_or_after_it() {
         set_clock(&mut c, offset_before_ms);
         remove_host(&mut c, "host1");
         set_clock(&mut c, -STEP_MS);
-        assert!(c.state.is_host_certificate_revoked("host1", issued_s));
-        assert!(!c.state.is_host_certificate_revoked("host1", issue(&c)));
+        assert!(c.state.host_certificate_revoked_ms("host1", issued_s).is_some());
+        assert!(c.state.host_certificate_revoked_ms("host1", issue(&c)).is_none());
     }
 }
 
@@ -274,8 +274,8 @@ fn host_removal_at_a_released_level_holds_after_the_upgrade_and_a_step_back() {
     remove_host(&mut c, "host1");
     raise_level(&mut c, ISSUE_FLOOR);
     set_clock(&mut c, -STEP_MS);
-    assert!(c.state.is_host_certificate_revoked("host1", issued_s));
-    assert!(!c.state.is_host_certificate_revoked("host1", issue(&c)));
+    assert!(c.state.host_certificate_revoked_ms("host1", issued_s).is_some());
+    assert!(c.state.host_certificate_revoked_ms("host1", issue(&c)).is_none());
 }
 
 #[test]
@@ -343,5 +343,5 @@ fn step_forward_does_not_revive_the_join_token_of_a_rejoined_host() {
     c.ok(Kind::RegisterHost(host_spec("c4")));
     set_clock(&mut c, STEP_MS);
     assert!(c.fault(older).message.contains("older than the removal"));
-    assert!(!c.state.is_host_certificate_revoked("c4", issued_s));
+    assert!(c.state.host_certificate_revoked_ms("c4", issued_s).is_none());
 }

@@ -412,7 +412,12 @@ fn audit_log_records_each_user_request_once() {
     );
     assert_eq!(newest.error.unwrap().code, "vm_not_found");
 
-    assert_eq!(send(&mut c, start.clone()), (refused, vec![]), "the same request");
+    let (repeated, effects) = send(&mut c, start.clone());
+    assert_eq!(
+        (into_result(repeated), effects),
+        (into_result(refused), vec![]),
+        "the same request"
+    );
     let reused = Command {
         kind: Some(stop("vm1")),
         ..start.clone()

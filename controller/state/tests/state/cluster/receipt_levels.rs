@@ -2,9 +2,10 @@
 //!
 //! The fields are found by decoding every field number, so a new one is tested without a change here.
 
+use drover_proto::levels::Leveled;
 use drover_proto::v1::command::Kind;
 use drover_proto::v1::{FinishMigration, Receipt};
-use drover_state::levels::{FEATURE_LEVEL, level_of, receipt_for_level};
+use drover_state::levels::{FEATURE_LEVEL, level_of};
 use prost::Message;
 
 /// The nested messages of a receipt at level 2, as (field number in the receipt, highest nested field number).
@@ -45,6 +46,12 @@ fn receipts_with(part: Option<usize>, number: usize) -> Vec<Receipt> {
     receipts.filter(|receipt| *receipt != unset).collect()
 }
 
+fn stripped(receipt: &Receipt, level: u32) -> Receipt {
+    let mut receipt = receipt.clone();
+    receipt.strip_to(level);
+    receipt
+}
+
 fn level_needed(receipt: &Receipt) -> u32 {
     level_of(&Kind::FinishMigration(FinishMigration {
         id: "m1".to_owned(),
@@ -60,11 +67,11 @@ fn newer_receipt_fields_are_stripped_at_feature_level_2() {
         let parts = LEVEL_2_PARTS.map(|(part, last)| (Some(part), number <= last));
         for (part, is_old) in parts.into_iter().chain([own]) {
             for receipt in receipts_with(part, number) {
-                let proposed = receipt_for_level(receipt.clone(), 2);
-                assert_eq!(proposed == receipt, is_old, "receipt_for_level: {receipt:?}");
+                let proposed = stripped(&receipt, 2);
+                assert_eq!(proposed == receipt, is_old, "{receipt:?}");
                 assert!(level_needed(&proposed) <= 2, "{proposed:?}");
                 assert_eq!(level_needed(&receipt) < 3, is_old, "{receipt:?}");
-                assert_eq!(receipt_for_level(receipt.clone(), FEATURE_LEVEL), receipt);
+                assert_eq!(stripped(&receipt, FEATURE_LEVEL), receipt);
                 new_fields.extend((!is_old).then_some((part, number)));
             }
         }

@@ -6,7 +6,7 @@ use drover_proto::v1::command::Kind;
 use drover_proto::v1::{
     AdvanceShutdown, DrainHostRequest, DrainPhase, MigrationPhase, ShutdownPhase, VmState,
 };
-use drover_state::cluster_shutdown::{next_step, progress};
+use drover_state::cluster_shutdown::{progress, step_at};
 
 use crate::common::*;
 
@@ -34,7 +34,7 @@ fn shutting_down(mut c: Cluster) -> Cluster {
 }
 
 fn take_steps(c: &mut Cluster, has_waited: bool) {
-    while next_step(&c.state, has_waited).is_some() {
+    while step_at(&c.state, has_waited, 0).is_some() {
         c.ok(Kind::AdvanceShutdown(AdvanceShutdown { has_waited }));
     }
 }

@@ -4,7 +4,7 @@ use drover_proto::Code;
 use drover_proto::v1::command::Kind;
 use drover_proto::v1::{Blackout, FinishMigration, RaiseFeatureLevel, Receipt};
 use drover_state::levels::ROUTE_TIMES;
-use drover_state::{State, commit_us, pause_us, round_trip_us, rows_visited, state_us};
+use drover_state::{State, round_trip_us, rows_visited};
 
 use crate::common::*;
 
@@ -117,7 +117,5 @@ fn older_feature_level_estimates_from_second_slowest_migration() {
         expected(&c, "host3")[2]
     });
     assert_eq!(commits, [6_500, 6_500, 6_500, 7_500, 40_000]);
-    let limited = [pause_us, state_us, commit_us].map(|time| time(&c.state));
-    assert_eq!(limited, [20_000, 20_000, 40_000]);
-    assert_eq!(expected(&c, "host3"), limited);
+    assert_eq!(expected(&c, "host3"), [20_000, 20_000, 40_000]);
 }
