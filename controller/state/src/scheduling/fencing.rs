@@ -171,18 +171,3 @@ fn first_group_that_fits<'a>(state: &State, mut vms: Vec<&'a Vm>) -> Vec<&'a Vm>
     }
     Vec::new()
 }
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn no_vm_relies_on_a_mismatched_bmc() {
-        for (identity, expected) in [(BmcIdentity::Unverified, true), (BmcIdentity::Mismatch, false)] {
-            let (mut state, mut host, vm) = (State::default(), Host::default(), Vm::default());
-            host.bmc.get_or_insert_default().set_identity(identity);
-            state.hosts.insert(host_of(&vm).to_owned(), host);
-            assert_eq!(relies_on_bmc(&state, &vm), expected);
-        }
-    }
-}

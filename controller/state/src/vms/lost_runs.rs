@@ -44,3 +44,20 @@ fn is_fenced_by_storage(state: &State, vm: &Vm) -> bool {
     };
     state.feature_level >= SELECTIVE_FENCING && !vm.without_lease && spec_of(vm).disks.iter().all(is_fenced)
 }
+
+#[cfg(test)]
+mod tests {
+    use drover_proto::v1::Host;
+
+    use super::*;
+
+    #[test]
+    fn no_vm_relies_on_a_mismatched_bmc() {
+        for (identity, expected) in [(BmcIdentity::Unverified, true), (BmcIdentity::Mismatch, false)] {
+            let (mut state, mut host, vm) = (State::default(), Host::default(), Vm::default());
+            host.bmc.get_or_insert_default().set_identity(identity);
+            state.hosts.insert(host_of(&vm).to_owned(), host);
+            assert_eq!(relies_on_bmc(&state, &vm), expected);
+        }
+    }
+}

@@ -26,10 +26,10 @@ use crate::state::{State, spec_of};
 use crate::storage::images::check_images_exist;
 use crate::storage::stored_names::{free_name, rename_disk};
 use crate::storage::volumes::{check_at_rest, check_disks};
+use crate::vms::cloud;
 use crate::vms::copy_notes::note;
 use crate::vms::restore_waits::{CONFIRM, until_strays_end};
 use crate::vms::slots::assign_slots;
-use crate::vms::cloud;
 
 /// What a restore has done so far.
 #[derive(Default)]
