@@ -89,6 +89,8 @@ pub(crate) fn without_peers(state: &State, host: &str) -> HostDesired {
                 started_by_migration: String::new(),
                 volumes: volumes_of(state, vm),
                 networks: networks_of(state, vm),
+                // A restored cluster may adopt the VM from this entry.
+                firewall: state.firewall_for_agent(spec_of(vm)),
                 ..VmDesired::default()
             });
         }

@@ -241,6 +241,38 @@ fn a_migration_target_gets_rules_groups_and_the_source_address() {
 }
 
 #[test]
+fn the_source_of_a_post_copy_keeps_the_rules() {
+    let mut c = cluster();
+    c.ok(set_policy(tier_policy("db", &["tcp/22 tier=app"])));
+    let mut asked = plan("db", "host2");
+    if let Kind::PlanMigration(asked) = &mut asked {
+        asked.options.get_or_insert_default().allow_postcopy = true;
+    }
+    let planned = c.ok(asked);
+    let id = planned.migration.unwrap().id;
+    c.ok(advance(&id, drover_proto::v1::MigrationPhase::Preparing, ""));
+    c.ok(advance(
+        &id,
+        drover_proto::v1::MigrationPhase::PreCopy,
+        "127.0.0.1:9000",
+    ));
+    let mut handover = commit(&id, "host2", "db", 2);
+    if let Kind::CommitHandover(handover) = &mut handover {
+        handover.post_copy = true;
+    }
+    c.ok(handover);
+    let [source, target] = ["host1", "host2"].map(|host| {
+        desired(&c.state, host)
+            .vms
+            .into_iter()
+            .find(|vm| vm.vm == "db")
+            .unwrap()
+    });
+    assert_eq!(source.role(), drover_proto::v1::VmRole::PostCopySource);
+    assert!(source.firewall.is_some() && source.firewall == target.firewall);
+}
+
+#[test]
 fn a_host_that_cannot_filter_gets_no_vm_with_a_policy() {
     let mut c = cluster();
     c.ok(create_with_nics("new", &["lan"]));
