@@ -21,7 +21,7 @@ use super::observer::{
     AgentCall, FAST_INTERVAL, IDLE_INTERVAL, MAINTENANCE_INTERVAL, key_of, offering_hosts,
 };
 use super::reading::{Reading, stop_question};
-use super::removal_checks::excess_bytes;
+use super::removal_checks::{awaits_room, excess_bytes};
 use super::verdict::{SILENT, Verdict, judge, rival, waiting_for};
 use super::watch::{Watch, Watches, gating, records};
 use super::{removal, status};
@@ -278,6 +278,7 @@ impl Planner {
                     .fresh(state, record, now)?;
                 record
                     .osds()
+                    .filter(|osd| awaits_room(record, reading, osd))
                     .filter_map(|osd| excess_bytes(record, reading, osd))
                     .max()
             });

@@ -8,7 +8,7 @@ use drover_state::State;
 
 use super::reading::{Reading, with_disk};
 use super::removal::Obstacle;
-use super::removal_checks::{excess_bytes, remove_command, space_by_host};
+use super::removal_checks::{awaits_room, remove_command, space_by_host};
 use super::verdict::is_withdrawn;
 use super::watch::Watch;
 
@@ -189,10 +189,10 @@ fn removal_progress(
                 "bring back or add disks until {COPIES} hosts have one, or keep this disk with `{command} --cancel`"
             ),
         ),
-        Some(Obstacle::Copying) if excess_bytes(record, reading, daemon).is_some() => (
+        Some(Obstacle::Copying) if awaits_room(record, reading, daemon) => (
             "the other disks have too little room for its data",
             format!(
-                "wait while the trash gives its entries up; if that is not enough, add a disk, or keep this one with `{command} --cancel`"
+                "wait while the trash gives its entries up; if that is not enough, bring back or add a disk, or keep this one with `{command} --cancel`"
             ),
         ),
         Some(Obstacle::Copying) => (

@@ -20,7 +20,7 @@ use drover_state::limits::CEPH_CHANGES_MAX;
 use super::changes::{Attempts, Change, LATE_CHANGE_MAX};
 use super::inventory::event;
 use super::reading::{Reading, destroy_question, monitors_on};
-use super::removal_checks::excess_bytes;
+use super::removal_checks::awaits_room;
 
 /// How long a new manager may answer commands while the monitors still report its predecessor's statistics.
 const FIRST_REPORT_DELAY: Duration = Duration::from_secs(20);
@@ -242,9 +242,9 @@ pub(super) fn changes(
     attempts: &Attempts,
 ) -> Vec<Change> {
     let is_in = |daemon: &CephDaemon| reading.osd(&daemon.id).map(|osd| osd.is_in);
-    let to_mark_out = record.osds().filter(|osd| {
-        osd.is_leaving() && is_in(osd) == Some(true) && excess_bytes(record, reading, osd).is_none()
-    });
+    let to_mark_out = record
+        .osds()
+        .filter(|osd| osd.is_leaving() && is_in(osd) == Some(true) && !awaits_room(record, reading, osd));
     let to_mark_in = in_phase(record, CephPhase::Returning).filter(|osd| is_in(osd) == Some(false));
     let to_delete = in_phase(record, CephPhase::Purging).filter(|daemon| {
         let may_go =

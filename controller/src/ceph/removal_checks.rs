@@ -3,7 +3,9 @@
 use std::collections::BTreeMap;
 
 use drover_proto::ceph::COPIES;
-use drover_proto::v1::{CephCluster, CephDaemon, CephPhase, RemoveCephDiskRequest};
+use drover_proto::v1::{
+    CephCluster, CephDaemon, CephPhase, RemoveCephDiskRequest, SideEffect, SideEffectKind,
+};
 use drover_proto::{ApiError, Code};
 use drover_state::{State, trash_space};
 
@@ -63,7 +65,7 @@ pub(super) fn remove_command(osd: &CephDaemon) -> String {
     format!("ctl ceph remove-disk {}:{}", osd.host, osd.name())
 }
 
-fn refuse(message: String) -> Result<(), ApiError> {
+fn refuse<T>(message: String) -> Result<T, ApiError> {
     Err(ApiError::new(Code::CephUnsafe, message))
 }
 
@@ -76,16 +78,16 @@ pub(crate) fn needs_check(record: &CephCluster, osd: &CephDaemon, asked: &Remove
     asked.lost || !(asked.abandon_data || record.pools.is_empty())
 }
 
-/// The data in the trash does not count, because it yields to the removal.
+/// The data in the trash does not count, because it yields to the removal. Returns that effect, if it is needed.
 pub(crate) fn check_disk(
     state: &State,
     record: &CephCluster,
     reading: &Reading,
     daemon: &CephDaemon,
     asked: &RemoveCephDiskRequest,
-) -> Result<(), ApiError> {
+) -> Result<Option<SideEffect>, ApiError> {
     let Some(osd) = reading.started_osd(&daemon.id) else {
-        return Ok(());
+        return Ok(None);
     };
     let name = with_host(daemon);
     if asked.lost {
@@ -95,11 +97,18 @@ pub(crate) fn check_disk(
             )),
             false if asked.abandon_data || record.pools.is_empty() => Ok(()),
             false => check_lost(reading, &[daemon]),
-        };
+        }
+        .map(|()| None);
     }
     let trash_bytes = record.pools.iter().map(|pool| trash_space::bytes_in(state, pool));
     let Some(lack) = lack_of_room(record, reading, daemon, trash_bytes.fold(0, u64::saturating_add)) else {
-        return Ok(());
+        return Ok(lack_of_room(record, reading, daemon, 0).map(|_| SideEffect {
+            kind: SideEffectKind::DataDeleted.into(),
+            subjects: record.pools.iter().map(|pool| format!("pool/{pool}")).collect(),
+            subject_count: u32::try_from(record.pools.len()).unwrap_or(u32::MAX),
+            message: "The other disks lack the room, so the trash gives up entries in these pools, and the removal waits for that.".to_owned(),
+            ..SideEffect::default()
+        }));
     };
     let if_dead = if osd.up {
         ""
@@ -130,14 +139,23 @@ fn lack_of_room(
     })
 }
 
-/// The bytes that the pools must lose before a leaving disk may be marked out; `None` if it need not wait.
-///
-/// The request was accepted in the hope that the trash frees its whole provisioned size.
+/// Whether a leaving disk must not be marked out yet. Its request may have been accepted only because the trash can free
+/// its whole provisioned size.
+pub(super) fn awaits_room(record: &CephCluster, reading: &Reading, daemon: &CephDaemon) -> bool {
+    daemon.is_leaving()
+        && !(daemon.lost || daemon.abandon_data || record.pools.is_empty())
+        && reading.started_osd(&daemon.id).is_some_and(|osd| osd.is_in)
+        && lack_of_room(record, reading, daemon, 0).is_some()
+}
+
+/// The bytes that the pools must lose so that the other disks have room for the data of `daemon`. `None` if they have it,
+/// or if a disk is down, which may return with the missing room.
 pub(super) fn excess_bytes(record: &CephCluster, reading: &Reading, daemon: &CephDaemon) -> Option<u64> {
-    let is_checked = daemon.is_leaving() && !(daemon.lost || daemon.abandon_data || record.pools.is_empty());
-    reading
-        .started_osd(&daemon.id)
-        .filter(|osd| is_checked && osd.is_in)?;
+    let is_away =
+        |osd: &CephDaemon| osd.id != daemon.id && !osd.is_leaving() && reading.is_up(osd) == Some(false);
+    if record.osds().any(is_away) {
+        return None;
+    }
     let (needed, size) = load_without(record, reading, daemon, 0).filter(|(_, size)| *size > 0)?;
     let excess = (needed * 100).checked_sub(size * FILL_PERCENT_MAX)? / 100;
     Some(u64::try_from(excess / COPIES as u128 + 1).unwrap_or(u64::MAX))

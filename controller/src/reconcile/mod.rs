@@ -384,6 +384,63 @@ pub(crate) mod tests_support {
         state
     }
 
+    /// Gives host1 the pool, lets a VM use a new volume in it, and moves that volume to the trash.
+    pub(crate) fn trash_used_volume(state: &mut State, name: &str, pool: &str, size_bytes: u64) {
+        use drover_proto::v1;
+
+        let mut host = state.host("host1").unwrap().spec.clone().unwrap();
+        host.pools = vec![pool.into()];
+        apply(state, Kind::RegisterHost(host));
+        let volume = Some(v1::Volume {
+            name: name.into(),
+            pool: pool.into(),
+            size_bytes,
+            ..Default::default()
+        });
+        apply(state, Kind::CreateVolume(v1::CreateVolume { volume }));
+        let disks = vec![v1::VmDisk {
+            volume: name.into(),
+            ..Default::default()
+        }];
+        let spec = Some(VmSpec {
+            disks,
+            ..vm_spec(name, 64)
+        });
+        apply(state, Kind::CreateVm(v1::CreateVm { spec, start: true }));
+        let epoch = |state: &State| drover_state::epoch_of(state.vm(name).unwrap());
+        let place = v1::PlaceVm {
+            vm: name.into(),
+            host: "host1".into(),
+            expected_epoch: epoch(state),
+        };
+        apply(state, Kind::PlaceVm(place));
+        let epoch = epoch(state);
+        let report = |reported: v1::VmState| {
+            Kind::ReportVm(v1::ReportVmRequest {
+                host: "host1".into(),
+                vm: name.into(),
+                epoch,
+                state: reported.into(),
+                ..Default::default()
+            })
+        };
+        for kind in [
+            report(v1::VmState::Running),
+            Kind::DeleteVm(v1::DeleteVm {
+                name: name.into(),
+                purge: true,
+            }),
+            report(v1::VmState::Stopped),
+            Kind::DeleteVolume(v1::DeleteVolume {
+                name: name.into(),
+                remove_content: true,
+                purge: false,
+            }),
+        ] {
+            apply(state, kind);
+        }
+    }
+
     pub(crate) fn vm_spec(name: &str, memory_mib: u64) -> VmSpec {
         VmSpec {
             name: name.into(),

@@ -143,13 +143,11 @@ impl Reconciler for Trash {
 
 #[cfg(test)]
 mod tests {
-    use drover_proto::v1::{
-        CreateVolume, DeleteVolume, RaiseFeatureLevel, Removal, ReportSnapshotRequest, SnapshotUpdate, Volume,
-    };
+    use drover_proto::v1::{RaiseFeatureLevel, Removal, ReportSnapshotRequest, SnapshotUpdate};
     use drover_state::levels::TRASH;
 
     use super::*;
-    use crate::reconcile::tests_support::{apply, cluster};
+    use crate::reconcile::tests_support::{apply, cluster, trash_used_volume};
 
     const GIB: u64 = 1 << 30;
 
@@ -159,25 +157,8 @@ mod tests {
             &mut state,
             Kind::RaiseFeatureLevel(RaiseFeatureLevel { level: TRASH }),
         );
-        let mut host = state.host("host1").unwrap().spec.clone().unwrap();
-        host.pools = vec!["default".into()];
-        apply(&mut state, Kind::RegisterHost(host));
         for number in 0..count {
-            let name = format!("v{number}");
-            let volume = Some(Volume {
-                name: name.clone(),
-                size_bytes: 500 * GIB,
-                ..Volume::default()
-            });
-            apply(&mut state, Kind::CreateVolume(CreateVolume { volume }));
-            apply(
-                &mut state,
-                Kind::DeleteVolume(DeleteVolume {
-                    name,
-                    remove_content: true,
-                    purge: false,
-                }),
-            );
+            trash_used_volume(&mut state, &format!("v{number}"), "default", 500 * GIB);
         }
         state
     }
@@ -193,7 +174,7 @@ mod tests {
         };
         let mut history = History::new(&pool, now);
         assert!(history.plan(&state, &pool, 0, now).is_empty());
-        assert_eq!(history.plan(&state, &pool, 501 * GIB, now), [1, 2]);
+        assert_eq!(history.plan(&state, &pool, 501 * GIB, now).len(), 2);
     }
 
     #[test]

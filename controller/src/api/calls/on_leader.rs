@@ -22,7 +22,7 @@ use drover_proto::codes::CODE_KEY;
 use drover_proto::lineage::LINEAGE_KEY;
 use drover_proto::text::Messages;
 use drover_proto::unary::{Encoded, Payload};
-use drover_proto::v1::{Command, CommandResponse, Role, command::Kind};
+use drover_proto::v1::{Command, CommandResponse, Role, SideEffect, command::Kind};
 use drover_proto::{ApiError, BACKUP_MESSAGE_BYTES_MAX, Code};
 use drover_state::State;
 use drover_state::levels::{ACCESS, OPERATIONS, REVISION_LISTS, REVOCATIONS};
@@ -103,9 +103,14 @@ impl Call {
 
     /// Keeps the side effects of a command for this call's response.
     pub(super) fn collect(&self, response: &CommandResponse) {
+        self.add_side_effects(&response.side_effects);
+        self.add_side_effects(trash::shortage_warning(&self.api, response).as_slice());
+    }
+
+    /// Adds effects to the response of a user's change, if it succeeds.
+    pub(crate) fn add_side_effects(&self, effects: &[SideEffect]) {
         if let Some(collector) = &self.side_effects {
-            collector.add(&response.side_effects);
-            collector.add(trash::shortage_warning(&self.api, response).as_slice());
+            collector.add(effects);
         }
     }
 

@@ -154,8 +154,11 @@ pub(super) async fn remove_disk(
     let checked = match found {
         Ok((osd, record)) if removal_checks::needs_check(&record, &osd, &request) => {
             let state = call.api.consensus.read(State::clone);
-            let check =
-                |reading: &Reading| removal_checks::check_disk(&state, &record, reading, &osd, &request);
+            let check = |reading: &Reading| {
+                let effect = removal_checks::check_disk(&state, &record, reading, &osd, &request)?;
+                call.add_side_effects(effect.as_slice());
+                Ok(())
+            };
             check_removal(&call, &record, &[&osd], check).await
         }
         other => other.map(drop),

@@ -1,5 +1,7 @@
 //! Lists the trash, and warns when it will not keep the data that a change has given it.
 
+use std::time::Instant;
+
 use drover_proto::ApiError;
 use drover_proto::trash::missing_bytes;
 use drover_proto::v1::{
@@ -33,7 +35,14 @@ pub(crate) fn shortage_warning(api: &Shared, response: &CommandResponse) -> Opti
         let reports = api
             .consensus
             .read(|state| api.memory.leases.fullest_reports(state, |name| name == pool));
-        reports.values().any(|report| missing_bytes(report, 0) > 0)
+        let wanted_bytes = |state: &State| {
+            api.memory
+                .ceph
+                .planner
+                .lock()
+                .bytes_wanted_in(state, pool, Instant::now())
+        };
+        reports.values().any(|report| missing_bytes(report, 0) > 0) || api.consensus.read(wanted_bytes) > 0
     };
     let effect = match response
         .volume

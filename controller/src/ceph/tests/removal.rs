@@ -8,6 +8,7 @@ use drover_state::levels::TRASH;
 use super::world::{World, assert_contains, new_osd};
 use crate::ceph::removal_checks::{check_disk, check_host};
 use crate::ceph::{Planner, Reading, destroy_question};
+use crate::reconcile::tests_support::trash_used_volume;
 
 /// A request about osd.3, with options such as "lost abandon".
 fn request(options: &str) -> RemoveCephDiskRequest {
@@ -16,6 +17,14 @@ fn request(options: &str) -> RemoveCephDiskRequest {
 }
 
 impl World {
+    /// The managed Ceph with a second disk on host3.
+    fn with_replacement() -> Self {
+        let mut world = Self::managed();
+        world.map.osds.push(new_osd(4, 3));
+        world.run(15);
+        world
+    }
+
     /// The message of `check` for a new observation; empty if it passes.
     fn refusal(
         &mut self,
@@ -32,7 +41,9 @@ impl World {
 
     fn disk_refusal(&mut self, options: &str) -> String {
         let state = self.state.clone();
-        self.refusal(|record, reading, osd| check_disk(&state, record, reading, osd, &request(options)))
+        self.refusal(|record, reading, osd| {
+            check_disk(&state, record, reading, osd, &request(options)).map(drop)
+        })
     }
 
     fn host_refusal(&mut self) -> String {
@@ -69,15 +80,14 @@ fn the_trash_yields_to_a_removal_that_waits_until_the_room_is_there() {
     assert_contains(&world.disk_refusal(""), "would be 90 % full");
 
     let pool = world.record().pools[0].clone();
-    let mut host = world.state.host("host1").unwrap().spec.clone().unwrap();
-    host.pools.push(pool.clone());
-    world.apply(Kind::RegisterHost(host));
-    let volume = message!(Volume, name: "old", pool: &pool, size_bytes: 20 * MIB);
-    world.apply(Kind::CreateVolume(message!(CreateVolume, volume: volume)));
-    world.apply(Kind::DeleteVolume(
-        message!(DeleteVolume, name: "old", remove_content: true),
-    ));
-    assert_eq!(world.disk_refusal(""), "");
+    trash_used_volume(&mut world.state, "old", &pool, 20 * MIB);
+    let state = world.state.clone();
+    let refusal = world.refusal(|record, reading, osd| {
+        let effect = check_disk(&state, record, reading, osd, &request(""))?;
+        assert_contains(&effect.unwrap().message, "the trash gives up entries");
+        Ok(())
+    });
+    assert_eq!(refusal, "");
     let wanted_bytes = |world: &World| world.planner.bytes_wanted_in(&world.state, &pool, world.now);
     assert_eq!(wanted_bytes(&world), 0);
 
@@ -90,6 +100,13 @@ fn the_trash_yields_to_a_removal_that_waits_until_the_room_is_there() {
             .iter()
             .any(|problem| problem.message.contains("too little room"))
     );
+    world.osd(1).up = false;
+    world.run(15);
+    assert!(
+        world.osd(3).is_in && wanted_bytes(&world) == 0,
+        "an outage neither ends the wait nor costs entries"
+    );
+    world.osd(1).up = true;
     for osd in &mut world.map.osds {
         osd.used_bytes = 70 * MIB;
     }
@@ -127,7 +144,7 @@ fn the_last_copy_is_removed_only_if_it_is_abandoned() {
 
 #[test]
 fn a_disk_is_purged_when_it_is_safe_to_destroy_and_the_purge_is_retried() {
-    let mut world = World::managed();
+    let mut world = World::with_replacement();
     world.apply(Kind::RemoveCephDisk(request("")));
     assert_eq!(world.phase_after(60), Some(CephPhase::Leaving));
     assert!(!world.osd(3).is_in);
@@ -140,15 +157,13 @@ fn a_disk_is_purged_when_it_is_safe_to_destroy_and_the_purge_is_retried() {
     assert_eq!(world.phase_after(2), None);
     assert_eq!(
         (world.map.osds.len(), world.events("ceph.disk_removed").len()),
-        (2, 1)
+        (3, 1)
     );
 }
 
 #[test]
 fn a_removal_that_has_lost_its_replacement_advises_to_cancel() {
-    let mut world = World::managed();
-    world.map.osds.push(new_osd(4, 3));
-    world.run(15);
+    let mut world = World::with_replacement();
     world.apply(Kind::RemoveCephDisk(request("")));
     for (is_up, advice) in [(true, "wait;"), (false, "host3:osd.3 --cancel")] {
         world.osd(4).up = is_up;
@@ -161,7 +176,7 @@ fn a_removal_that_has_lost_its_replacement_advises_to_cancel() {
 
 #[test]
 fn a_cancelled_removal_sends_no_planned_change_and_undoes_a_late_one() {
-    let mut world = World::managed();
+    let mut world = World::with_replacement();
     world.apply(Kind::RemoveCephDisk(request("")));
     let observation = world.planner.begin_calls(&world.state, world.now).remove(0);
     world.execute(&observation);
@@ -201,7 +216,7 @@ fn a_dead_hosts_daemons_are_removed_after_a_quiet_period() {
 
 #[test]
 fn a_disk_that_is_safe_to_destroy_stays_while_data_is_unavailable() {
-    let mut world = World::managed();
+    let mut world = World::with_replacement();
     world.is_safe_to_destroy = true;
     world.usage().inactive_groups = 1;
     world.apply(Kind::RemoveCephDisk(request("")));

@@ -92,8 +92,8 @@ pub struct CreateArgs {
     #[arg(long, help_heading = DEVICES)]
     pub no_guest_agent: bool,
     /// Restart policy: on-failure (highly available: also if its host is lost), auto (the same, but only on its own host
-    /// with an NBD export or fewer than three controller machines), or never. A VM with a local volume or a pin always
-    /// restarts on its own host [default: auto]
+    /// with an NBD export or fewer than three controller machines), or never. A VM with a local volume or a pin
+    /// restarts only on its own host [default: auto]
     #[arg(long, value_enum, hide_possible_values = true, value_name = "POLICY", help_heading = PLACEMENT)]
     pub restart: Option<RestartPolicy>,
     /// Start the VM again if it was running when its host lost power or rebooted, even with --restart never

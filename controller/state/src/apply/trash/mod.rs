@@ -340,7 +340,10 @@ impl Tx<'_> {
                 });
             }
         }
-        self.give_up_entries(&trim.for_space, "its pool is short of space");
+        self.give_up_entries(
+            &trim.for_space,
+            "its pool, or the removal of a disk from it, needs the space",
+        );
         Ok(applied())
     }
 
