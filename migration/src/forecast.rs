@@ -439,11 +439,7 @@ fn smallest(mut low: u64, mut high: u64, is_enough: impl Fn(u64) -> bool) -> Opt
 }
 
 /// Suggests settings that would prevent a predicted abort. Empty if no abort is predicted.
-pub fn suggest(input: &ForecastInput, intent: &Intent) -> Suggestions {
-    suggest_with(input, intent, ROUND_TRIP_MIN)
-}
-
-fn suggest_with(input: &ForecastInput, intent: &Intent, round_trip: Duration) -> Suggestions {
+fn suggest(input: &ForecastInput, intent: &Intent, round_trip: Duration) -> Suggestions {
     let cautious = Assumptions::cautious(round_trip);
     let converges =
         |input: &ForecastInput, intent: &Intent| simulate_with(input, intent, cautious).ended.is_ok();
@@ -533,22 +529,13 @@ pub fn add_step(forecast: &mut v1::Forecast, length_ms: u64) {
         .map(|total| range::extended(total, length_ms));
 }
 
-/// [`forecast_with_round_trip`] for a link whose round trip is unknown.
-pub fn forecast(input: &ForecastInput, intent: &Intent) -> v1::Forecast {
-    forecast_with_round_trip(input, intent, Duration::ZERO)
-}
-
 /// The complete forecast: samples, assumptions, the predicted outcome, and suggestions if an abort is predicted. A
 /// `round_trip` below 0.5 ms is taken as 0.5 ms.
-pub fn forecast_with_round_trip(
-    input: &ForecastInput,
-    intent: &Intent,
-    round_trip: Duration,
-) -> v1::Forecast {
+pub fn forecast(input: &ForecastInput, intent: &Intent, round_trip: Duration) -> v1::Forecast {
     let round_trip = round_trip.max(ROUND_TRIP_MIN);
     let estimate = likely_estimate(input, intent, round_trip);
     let ranges = range::around(&estimate, input, intent, round_trip);
-    let suggestions = suggest_with(input, intent, round_trip);
+    let suggestions = suggest(input, intent, round_trip);
     let windows = input.working_set.windows();
     let millis32 = |length: Duration| u32::try_from(length.as_millis()).unwrap_or(u32::MAX);
     v1::Forecast {

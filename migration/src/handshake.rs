@@ -8,12 +8,9 @@ use drover_proto::{ApiError, Code};
 use crate::codec::{Hello, HelloAck, MemoryRegion, REGIONS_MAX, bad_frame};
 use crate::pages::{Layout, PAGE_SIZE, Region};
 
-/// Protocol versions that this build speaks. In version 1 all pages use the control channel; since version 2 they may
-/// have page streams.
-pub const VERSIONS: RangeInclusive<u32> = 1..=2;
-/// The first version with streams.
-const VERSION_STREAMS: u32 = 2;
-/// Maximum number of streams for pages. An older target agrees to at most 16.
+/// Protocol versions that this build speaks.
+pub const VERSIONS: RangeInclusive<u32> = 2..=2;
+/// Maximum number of streams for pages.
 pub const STREAMS_MAX: u32 = 32;
 /// Length of the token that binds a stream to its migration, in bytes.
 pub const TOKEN_BYTES: usize = 32;
@@ -204,7 +201,7 @@ pub fn check(hello: &Hello, expected: &Expected) -> Result<Negotiated, ApiError>
     };
     let of_some_sources = feature::CHANGED_BLOCKS | feature::RESERVE_STREAMS | feature::CPU_DESCRIPTION;
     let features = hello.features & (known | of_some_sources);
-    if version < VERSION_STREAMS || hello.streams == 0 || hello.local {
+    if hello.streams == 0 || hello.local {
         return Ok(Negotiated {
             version,
             features,
@@ -282,11 +279,7 @@ pub fn check_ack(ack: &HelloAck, hello: &Hello) -> Result<Negotiated, ApiError> 
             offered.end()
         )));
     }
-    let streams_max = if ack.version < VERSION_STREAMS || hello.local {
-        0
-    } else {
-        hello.streams
-    };
+    let streams_max = if hello.local { 0 } else { hello.streams };
     if ack.streams > streams_max || (ack.streams > 0 && ack.token.len() != TOKEN_BYTES) {
         return Err(bad_frame(format!(
             "the target agreed to {} streams with a token of {} bytes, expected at most {streams_max} \
@@ -395,7 +388,7 @@ mod tests {
 
     fn hello() -> Hello {
         Hello {
-            version_min: 1,
+            version_min: 2,
             version_max: 2,
             streams: 40,
             plaintext: false,
@@ -427,16 +420,6 @@ mod tests {
             local: false,
         };
         assert_eq!(check(&hello(), &expected()), Ok(agreed));
-        let old = Hello {
-            version_max: 1,
-            features: 0,
-            ..hello()
-        };
-        let alone = Negotiated {
-            version: 1,
-            ..Negotiated::default()
-        };
-        assert_eq!(check(&old, &expected()), Ok(alone), "a build without streams");
     }
 
     #[test]
@@ -490,11 +473,10 @@ mod tests {
             ..HelloAck::default()
         };
         assert_eq!(check_ack(&ack(2, 3, TOKEN_BYTES), &hello()).unwrap().streams, 3);
-        assert_eq!(check_ack(&ack(1, 0, 0), &hello()).unwrap().streams, 0);
+        assert_eq!(check_ack(&ack(2, 0, 0), &hello()).unwrap().streams, 0);
         for wrong in [
-            ack(0, 0, 0),
+            ack(1, 0, 0),
             ack(3, 0, 0),
-            ack(1, 1, TOKEN_BYTES),
             ack(2, 41, TOKEN_BYTES),
             ack(2, 1, TOKEN_BYTES - 1),
             ack(2, 1, 0),
@@ -507,7 +489,7 @@ mod tests {
         }
         let unasked = HelloAck {
             features: 1 << 31,
-            ..ack(1, 0, 0)
+            ..ack(2, 0, 0)
         };
         let offer = Hello {
             features: feature::ALL,

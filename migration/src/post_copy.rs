@@ -398,14 +398,8 @@ impl MissingPages {
     }
 
     /// The pages to request now, ascending; an empty request is a keepalive. `streams_finished`: nothing more arrives
-    /// on the page streams. All earlier requests count as answered.
+    /// on the page streams. The request is in flight until [`Self::on_answer`].
     pub fn next_request(&mut self, now: Duration, streams_finished: bool) -> Option<Vec<u64>> {
-        self.window = Window::default();
-        self.next_pipelined_request(now, streams_finished)
-    }
-
-    /// Like [`Self::next_request`], but each request is in flight until [`Self::on_answer`].
-    pub fn next_pipelined_request(&mut self, now: Duration, streams_finished: bool) -> Option<Vec<u64>> {
         if self.window.requests() >= REQUESTS_MAX {
             return None;
         }
@@ -575,21 +569,14 @@ mod tests {
         let mut pages = MissingPages::new(now, PageSet::full(200));
         let sent = (0..200).filter_map(|page| {
             pages.fault(now, page);
-            pages.next_pipelined_request(now, false)
+            pages.next_request(now, false)
         });
         assert_eq!(sent.count(), REQUESTS_MAX);
         pages.on_answer(now);
         assert_eq!(
-            pages.next_pipelined_request(now, false),
+            pages.next_request(now, false),
             Some((REQUESTS_MAX as u64..200).collect())
         );
-    }
-
-    #[test]
-    fn a_caller_that_reports_no_answers_gets_all_requests() {
-        let mut pages = MissingPages::new(Duration::ZERO, PageSet::full(20_000));
-        let requests = std::iter::from_fn(|| pages.next_request(Duration::ZERO, true));
-        assert!(requests.flatten().eq(0..20_000));
     }
 
     #[test]
@@ -599,11 +586,11 @@ mod tests {
             MissingPages::new(Duration::ZERO, PageSet::full(4)),
         );
         pages.fault(now, 2);
-        assert_eq!(pages.next_pipelined_request(now, true), Some(vec![2]));
-        assert_eq!(pages.next_pipelined_request(now, true), Some(vec![0, 1, 3]));
-        assert_eq!(pages.next_pipelined_request(now, true), None);
+        assert_eq!(pages.next_request(now, true), Some(vec![2]));
+        assert_eq!(pages.next_request(now, true), Some(vec![0, 1, 3]));
+        assert_eq!(pages.next_request(now, true), None);
         pages.request_again();
-        assert_eq!(pages.next_pipelined_request(now, true), Some(vec![2]));
-        assert_eq!(pages.next_pipelined_request(now, true), Some(vec![0, 1, 3]));
+        assert_eq!(pages.next_request(now, true), Some(vec![2]));
+        assert_eq!(pages.next_request(now, true), Some(vec![0, 1, 3]));
     }
 }

@@ -186,7 +186,9 @@ fn the_target() {
     let kept = Kept(Mutex::new(vec![1; usize::try_from(CONTENT).unwrap() * PAGE_SIZE]));
     let ((), took) = watched(|| {
         let stream = listener.accept(&tls, |_| Ok(()), &control).unwrap();
-        let admit = |auth: &StreamAuth| listener.accept_streams(&tls, |_| Ok(()), auth, &control);
+        let admit = |auth: &StreamAuth, control: &drover_migration::Control| {
+            listener.accept_streams(&tls, |_| Ok(()), auth, control)
+        };
         target::run(&kept, stream, admit, &target_params(false), &control).unwrap();
     });
     println!("took {took}");
@@ -233,7 +235,7 @@ fn attempt(compression: Compression) -> (u64, u64) {
     let (tls, control) = (credentials(dir.path(), "host1").rustls_client(), quiet());
     let (outcome, source) = watched(|| {
         let dial = |_| connect(addr, &host_dns("host2"), tls.clone(), &control);
-        source::run_with_parallel_dial(&vm, dial, &params, &control)
+        source::run(&vm, dial, &params, &control)
     });
     assert_eq!(outcome, Outcome::AwaitOutcome);
     let target = said(&mut output, "took ").parse().unwrap();

@@ -25,7 +25,7 @@ use crate::cluster::transfers::Offers;
 use crate::cluster::{certificate, connections, health, load, loops, runs};
 use crate::config::Config;
 use crate::context::Context;
-use crate::host::hardware::{self, KvmQuery};
+use crate::host::hardware::KvmQuery;
 use crate::host::machine::{Hardware, Machine, MachineError};
 use crate::host::owner::{self, Owner, OwnerError};
 use crate::host::store::{Store, StoreError};
@@ -164,16 +164,11 @@ pub struct Agent {
 
 impl Agent {
     /// Checks the configuration, adopts running VMMs and starts the tasks. The agent has no keeper.
-    pub async fn start(config: Config) -> Result<Self, AgentError> {
-        Self::start_with(config, hardware::kvm_caps).await
-    }
-
-    /// As [`Agent::start`], with another source of KVM's capabilities. For tests that run no guest.
-    pub async fn start_with(config: Config, kvm_caps: KvmQuery) -> Result<Self, AgentError> {
+    pub async fn start(config: Config, kvm_caps: KvmQuery) -> Result<Self, AgentError> {
         Self::start_on_linux(config, kvm_caps, None).await
     }
 
-    /// As [`Agent::start_with`], with a keeper. The keeper runs the calling program, of this `version`, which must pass
+    /// As [`Agent::start`], with a keeper. The keeper runs the calling program, of this `version`, which must pass
     /// the value of `--keeper` to [`crate::keeper::program::run`].
     pub async fn start_with_keeper(
         config: Config,

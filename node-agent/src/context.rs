@@ -1,12 +1,12 @@
 //! The state that the agent's tasks share. This module does not depend on the tasks.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::atomic::{AtomicBool, AtomicU32};
+use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard};
 
 use drover_pki::Credentials;
 use drover_proto::data_folder::DESIRED_FILE;
-use drover_proto::v1::{HostDesired, LoadReport, Reason, Settings};
+use drover_proto::v1::{HostDesired, LoadReport, Reason, Settings, VmRef};
 use tokio::sync::{Notify, Semaphore, watch};
 
 use crate::checks::Inspector;
@@ -67,9 +67,6 @@ pub struct Context {
     pub storage: Arc<dyn Storage>,
     /// The ids of the desired jobs. A running job is cancelled when its id is removed.
     pub(crate) desired_jobs: watch::Sender<BTreeSet<String>>,
-    /// Content ids of the desired imports and moves; used only by `compat`.
-    #[doc(hidden)]
-    pub imports: Arc<Mutex<BTreeSet<u64>>>,
     /// Limits the jobs that copy data, so that storage and threads remain available for VMs.
     pub import_permits: Semaphore,
     /// One semaphore per kind of backup job, so that no job waits for another kind or delays a copy.
@@ -127,7 +124,6 @@ impl Context {
             processes: machine.processes,
             storage: machine.storage,
             desired_jobs: watch::Sender::default(),
-            imports: Arc::default(),
             import_permits: Semaphore::new(CONCURRENT_IMPORTS_MAX),
             backup_permits: Semaphore::new(CONCURRENT_BACKUPS_MAX),
             restore_permits: Semaphore::new(CONCURRENT_RESTORES_MAX),
@@ -151,6 +147,19 @@ impl Context {
 
     pub(crate) fn lock_desired(&self) -> MutexGuard<'_, HostDesired> {
         self.desired.lock().expect("the lock is never poisoned")
+    }
+
+    /// The starts that wait for Ceph. A pool's status does not reveal them all, because its check reads only one object.
+    pub(crate) fn stalled_starts(&self) -> Vec<VmRef> {
+        let vmms = self.lock_vmms();
+        vmms.values()
+            .filter(|vmm| vmm.id.migration().is_none() && vmm.stalled.load(Ordering::SeqCst))
+            .map(|vmm| VmRef {
+                vm: vmm.id.vm.clone(),
+                epoch: vmm.id.epoch,
+                ..VmRef::default()
+            })
+            .collect()
     }
 
     /// Changes the store without blocking other tasks. The calling task waits for as long as the disk hangs.

@@ -22,7 +22,6 @@ pub mod agent;
 mod ceph;
 pub mod checks;
 pub mod cluster;
-mod compat;
 pub mod config;
 pub mod context;
 pub mod host;
@@ -39,6 +38,4 @@ pub mod vmm;
 
 pub use agent::{Agent, AgentError};
 pub use cluster::leave::{leave, leave_through};
-#[doc(hidden)]
-pub use compat::root::*;
 pub use config::Config;

@@ -24,7 +24,6 @@
 mod backup;
 pub mod block;
 pub mod boot;
-mod compat;
 pub mod config;
 pub mod control;
 pub mod cpu;
@@ -38,7 +37,5 @@ pub mod snapshot;
 pub mod sys;
 pub mod vm;
 
-#[doc(hidden)]
-pub use compat::*;
 pub use drover_migration::run_permission;
 pub use drover_vmm_config::DEVICE_MODEL;

@@ -57,7 +57,10 @@ fn growing_working_set_is_extrapolated_linearly() {
 #[test]
 fn deferral_shortens_the_forecast_of_a_busy_guest() {
     let (input, intent) = (hot(1024, 300), Intent::default());
-    let (reported, cautious) = (forecast(&input, &intent), simulate(&input, &intent));
+    let (reported, cautious) = (
+        forecast(&input, &intent, Duration::ZERO),
+        simulate(&input, &intent),
+    );
     assert!(reported.converges);
     assert!(
         reported.total_ms < millis(cautious.total) * 9 / 10,
@@ -69,7 +72,7 @@ fn deferral_shortens_the_forecast_of_a_busy_guest() {
 #[test]
 fn bandwidth_limit_narrows_the_forecast_duration_range() {
     let ranges = |intent: Intent| {
-        let reported = forecast(&hot(0, 0), &intent);
+        let reported = forecast(&hot(0, 0), &intent, Duration::ZERO);
         (
             reported.total_range_ms.unwrap(),
             reported.blackout_range_us.unwrap(),
@@ -90,7 +93,7 @@ fn bandwidth_limit_narrows_the_forecast_duration_range() {
 fn the_blackout_range_covers_25_to_100_percent_of_the_flush() {
     let mut input = hot(0, 0);
     input.costs.flush = Flush::Takes(ms(50));
-    let reported = forecast(&input, &Intent::default());
+    let reported = forecast(&input, &Intent::default(), Duration::ZERO);
     let range = reported.blackout_range_us.unwrap();
     // Without disks the estimate is 15 ms and the lower bound 10 ms. The flush counts as 40 ms.
     assert_eq!(
@@ -104,12 +107,12 @@ fn a_dirty_rate_just_below_the_bandwidth_predicts_extra_rounds() {
     // At the sampled speed each round would leave 4/5 of its pages dirty, so there would be no extra rounds.
     let (input, intent) = (hot(256, 400), Intent::default());
     assert!(simulate(&input, &intent).blackout > ms(60));
-    assert!(forecast(&input, &intent).blackout_us < 30_000);
+    assert!(forecast(&input, &intent, Duration::ZERO).blackout_us < 30_000);
 }
 
 #[test]
 fn forecast_adds_round_trip_time_to_blackout_and_total_time() {
-    let over = |time| forecast_with_round_trip(&hot(0, 0), &Intent::default(), ms(time));
+    let over = |time| forecast(&hot(0, 0), &Intent::default(), ms(time));
     let (near, far) = (over(1), over(21));
     assert_eq!(far.blackout_us - near.blackout_us, 20_000);
     assert_eq!(far.total_ms - near.total_ms, 60);
@@ -120,7 +123,7 @@ fn forecast_adds_round_trip_time_to_blackout_and_total_time() {
 
 #[test]
 fn a_long_round_trip_predicts_an_abort_and_suggests_a_limit() {
-    let reported = forecast_with_round_trip(&hot(0, 0), &Intent::default(), ms(150));
+    let reported = forecast(&hot(0, 0), &Intent::default(), ms(150));
     assert!(!reported.converges);
     assert_eq!(reported.max_downtime_ms_needed, 170);
 }
@@ -156,7 +159,7 @@ fn oversized_hot_set_predicts_an_abort_with_working_suggestions() {
     let intent = Intent::default();
     let estimate = simulate(&input, &intent);
     assert_eq!(estimate.ended.unwrap_err().code, Code::NoConvergence);
-    let suggestions = suggest(&input, &intent);
+    let suggestions = suggest(&input, &intent, ROUND_TRIP_MIN);
     let needed = suggestions.max_downtime.unwrap();
     assert!(needed > ms(128) && needed < ms(250), "{needed:?}");
     let link = suggestions.bandwidth.unwrap();
@@ -172,7 +175,7 @@ fn a_forecast_suggests_a_downtime_only_once() {
             max_downtime: ms(limit_ms),
             ..Intent::default()
         };
-        let reported = forecast(&hot(64, 3000), &intent);
+        let reported = forecast(&hot(64, 3000), &intent, Duration::ZERO);
         let message = reported.reason.unwrap().message;
         assert!(
             message.ends_with(&format!(" {limit_ms} ms are allowed")),
@@ -228,7 +231,7 @@ fn an_allowed_throttle_is_used_and_reported() {
     let estimate = simulate(&input, &intent);
     assert_eq!(estimate.ended, Ok(()));
     assert!(estimate.throttle >= 20 && estimate.blackout <= intent.max_downtime);
-    assert_eq!(suggest(&input, &intent), Suggestions::default());
+    assert_eq!(suggest(&input, &intent, ROUND_TRIP_MIN), Suggestions::default());
 }
 
 #[test]
@@ -245,7 +248,7 @@ fn a_deadline_ends_the_simulation_in_the_middle_of_a_round() {
         "{}",
         estimate.bytes / MIB
     );
-    let link = suggest(&hot(0, 0), &intent).bandwidth.unwrap();
+    let link = suggest(&hot(0, 0), &intent, ROUND_TRIP_MIN).bandwidth.unwrap();
     assert!(link > 1024 * MIB && link < 1200 * MIB, "{}", link / MIB);
 }
 
@@ -293,7 +296,7 @@ prop_compose! {
 proptest! {
     #[test]
     fn for_any_input_the_simulation_ends_within_all_limits(input in any_input(), intent in any_intent()) {
-        let forecast_result = forecast(&input, &intent);
+        let forecast_result = forecast(&input, &intent, Duration::ZERO);
         prop_assert!(forecast_result.rounds <= ROUNDS_MAX + 1);
         prop_assert_eq!(forecast_result.converges, forecast_result.reason.is_none());
         prop_assert!(forecast_result.throttle_percent <= intent.max_throttle);
@@ -309,7 +312,7 @@ proptest! {
         step_ms in 0u64..10_000,
         round_trip_us in prop_oneof![0u64..100_000, any::<u64>()],
     ) {
-        let mut reported = forecast_with_round_trip(&input, &intent, Duration::from_micros(round_trip_us));
+        let mut reported = forecast(&input, &intent, Duration::from_micros(round_trip_us));
         add_step(&mut reported, step_ms);
         for (range, estimate) in [
             (reported.total_range_ms, reported.total_ms),
@@ -324,7 +327,7 @@ proptest! {
 
     #[test]
     fn every_suggestion_makes_the_migration_succeed(input in any_input(), intent in any_intent()) {
-        let suggestions = suggest(&input, &intent);
+        let suggestions = suggest(&input, &intent, ROUND_TRIP_MIN);
         if let Some(max_downtime) = suggestions.max_downtime {
             prop_assert!(max_downtime > intent.max_downtime);
             prop_assert_eq!(simulate(&input, &Intent { max_downtime, ..intent }).ended, Ok(()));

@@ -18,52 +18,31 @@ pub enum ConnectionKind {
     Reconnect,
 }
 
-/// Opens connections to the target.
-pub(super) trait Dial<S> {
-    fn one(&mut self, kind: ConnectionKind) -> Result<S, ApiError>;
+/// Opens a connection to the target.
+pub(super) type Dial<'a, S> = &'a (dyn Fn(ConnectionKind) -> Result<S, ApiError> + Sync);
 
-    /// Makes `count` connections.
-    fn several(&mut self, kind: ConnectionKind, count: u32) -> impl Iterator<Item = Result<S, ApiError>> {
-        (0..count).map(move |_| self.one(kind))
-    }
-}
-
-/// A dialer that opens its connections sequentially.
-pub(super) struct InTurn<D>(pub D);
-
-impl<S, D: FnMut(ConnectionKind) -> Result<S, ApiError>> Dial<S> for InTurn<D> {
-    fn one(&mut self, kind: ConnectionKind) -> Result<S, ApiError> {
-        (self.0)(kind)
-    }
-}
-
-/// Opens connections concurrently, because each connection takes two round trips.
-pub(super) struct AtOnce<D>(pub D);
-
-impl<S: Send, D: Fn(ConnectionKind) -> Result<S, ApiError> + Sync> Dial<S> for AtOnce<D> {
-    fn one(&mut self, kind: ConnectionKind) -> Result<S, ApiError> {
-        (self.0)(kind)
-    }
-
-    fn several(&mut self, kind: ConnectionKind, count: u32) -> impl Iterator<Item = Result<S, ApiError>> {
-        let dial = || (self.0)(kind);
-        let connections: Vec<_> = thread::scope(|scope| {
-            let spawn = |_| {
-                thread::Builder::new()
-                    .name("dial".to_owned())
-                    .spawn_scoped(scope, dial)
-            };
-            let threads: Vec<_> = (0..count).map(spawn).collect();
-            let join = |thread: std::io::Result<thread::ScopedJoinHandle<'_, _>>| match thread {
-                Ok(thread) => thread
-                    .join()
-                    .unwrap_or_else(|panic| std::panic::resume_unwind(panic)),
-                Err(_) => dial(),
-            };
-            threads.into_iter().map(join).collect()
-        });
-        connections.into_iter()
-    }
+/// Opens `count` connections concurrently, because each connection takes two round trips.
+pub(super) fn several<S: Send>(
+    dial: Dial<'_, S>,
+    kind: ConnectionKind,
+    count: u32,
+) -> Vec<Result<S, ApiError>> {
+    let dial = || dial(kind);
+    thread::scope(|scope| {
+        let spawn = |_| {
+            thread::Builder::new()
+                .name("dial".to_owned())
+                .spawn_scoped(scope, dial)
+        };
+        let threads: Vec<_> = (0..count).map(spawn).collect();
+        let join = |thread: std::io::Result<thread::ScopedJoinHandle<'_, _>>| match thread {
+            Ok(thread) => thread
+                .join()
+                .unwrap_or_else(|panic| std::panic::resume_unwind(panic)),
+            Err(_) => dial(),
+        };
+        threads.into_iter().map(join).collect()
+    })
 }
 
 #[cfg(test)]
@@ -83,7 +62,7 @@ mod tests {
             let waited = changed.wait_timeout_while(begun.lock().unwrap(), patience, |begun| *begun < 8);
             Ok(*waited.unwrap().0)
         };
-        let seen: Result<Vec<u32>, _> = AtOnce(dial).several(ConnectionKind::Control, 8).collect();
+        let seen: Result<Vec<u32>, _> = several(&dial, ConnectionKind::Control, 8).into_iter().collect();
         assert_eq!(seen.unwrap(), [8; 8]);
     }
 }

@@ -31,10 +31,10 @@ use drover_proto::{ApiError, Code};
 pub use dial::ConnectionKind;
 pub use events::{Action, Config, Event, Outcome, Sent};
 pub use protocol::SourceProtocol;
-pub use stream_count::{processors, streams, streams_for};
+pub use stream_count::{processors, streams_for};
 
 use changed_blocks::ChangedBlocksSender;
-use dial::{AtOnce, Dial, InTurn};
+use dial::{Dial, several};
 use encoder::Encoder;
 use hole_merger::{HoleMerger, MergeResult};
 use page_sender::{Content, HOLE_QUERY_PAGES, Job, PageSender};
@@ -92,26 +92,7 @@ pub struct Params {
 /// not slow a paused VM down.
 pub fn run<S: Stream>(
     vm: &dyn SourceVm,
-    dial: impl FnMut(ConnectionKind) -> Result<S, ApiError>,
-    params: &Params,
-    control: &Control,
-) -> Outcome {
-    run_with(vm, InTurn(dial), params, control)
-}
-
-/// As [`run`], but page streams are connected at the same time.
-pub fn run_with_parallel_dial<S: Stream>(
-    vm: &dyn SourceVm,
     dial: impl Fn(ConnectionKind) -> Result<S, ApiError> + Sync,
-    params: &Params,
-    control: &Control,
-) -> Outcome {
-    run_with(vm, AtOnce(dial), params, control)
-}
-
-fn run_with<S: Stream>(
-    vm: &dyn SourceVm,
-    mut dial: impl Dial<S>,
     params: &Params,
     control: &Control,
 ) -> Outcome {
@@ -130,7 +111,7 @@ fn run_with<S: Stream>(
         config.hello.features |= feature::CPU_DESCRIPTION;
     }
     pause_point("source.before_connect");
-    let stream = match dial.one(ConnectionKind::Control) {
+    let stream = match dial(ConnectionKind::Control) {
         Ok(stream) => stream,
         Err(fault) => return Outcome::FailedRunning(fault),
     };
@@ -165,7 +146,7 @@ fn run_with<S: Stream>(
         let mut driver = Driver {
             vm,
             sender: PageSender::for_control_channel(stream, stream_stats.get(0)),
-            dial: &mut dial,
+            dial: &dial,
             plaintext: config.hello.plaintext,
             options: params.options,
             control,
@@ -257,10 +238,10 @@ impl Params {
 }
 
 /// Runs the protocol: executes its actions and reports their results as events.
-struct Driver<'scope, 'env, S, D> {
+struct Driver<'scope, 'env, S> {
     vm: &'env dyn SourceVm,
     sender: PageSender<'env, S>,
-    dial: &'env mut D,
+    dial: Dial<'env, S>,
     plaintext: bool,
     options: MigrationOptions,
     control: &'env Control,
@@ -287,7 +268,7 @@ struct Driver<'scope, 'env, S, D> {
     must_describe_cpu: bool,
 }
 
-impl<'env, S: Stream + 'env, D: Dial<S>> Driver<'_, 'env, S, D> {
+impl<'env, S: Stream + 'env> Driver<'_, 'env, S> {
     fn drive(&mut self, mut protocol: SourceProtocol) -> Outcome {
         let mut actions = VecDeque::from(protocol.handle(self.origin.elapsed(), Event::Connected));
         loop {
@@ -514,7 +495,7 @@ impl<'env, S: Stream + 'env, D: Dial<S>> Driver<'_, 'env, S, D> {
         let kind = ConnectionKind::Pages {
             plaintext: self.plaintext,
         };
-        for (index, stream) in (0..).zip(self.dial.several(kind, count)) {
+        for (index, stream) in (0..).zip(several(self.dial, kind, count)) {
             let mut stream = FramedStream::new(stream?, self.idle_timeout, self.control)?;
             stream.send(&Message::Join(Join {
                 token: token.to_vec(),
@@ -535,7 +516,7 @@ impl<'env, S: Stream + 'env, D: Dial<S>> Driver<'_, 'env, S, D> {
     fn reconnect(&mut self, token: Vec<u8>, delay: Duration) -> Result<(), StreamError> {
         self.sender.stream.hang_up();
         thread::sleep(delay);
-        let stream = self.dial.one(ConnectionKind::Reconnect)?;
+        let stream = (self.dial)(ConnectionKind::Reconnect)?;
         let mut stream = FramedStream::new(stream, self.idle_timeout, self.control)?;
         stream.send(&Message::Join(Join { token, stream: 0 }))?;
         Ok(self.sender.stream.replace(stream.into_stream())?)

@@ -51,11 +51,6 @@ pub fn processors() -> u32 {
     u32::try_from(count).unwrap_or(u32::MAX)
 }
 
-/// The result of [`streams_for`] for the largest possible guest.
-pub fn streams(options: &MigrationOptions) -> u32 {
-    streams_for(options, u64::MAX)
-}
-
 /// Number of page streams to begin with: as chosen by the user, else by the number of processors and the guest's number
 /// of `pages`. With 0 the control channel carries the pages, which equals a single encrypted stream.
 pub fn streams_for(options: &MigrationOptions, pages: u64) -> u32 {

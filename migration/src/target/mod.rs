@@ -74,45 +74,23 @@ pub struct Params {
 /// Receives a VM from the source at the other end of `stream`. Blocks until Ready was sent or the attempt has failed.
 /// `accept_streams` waits for the page streams, if any were negotiated, and returns them in their order, after their
 /// join messages. The guest must not run before its grant, whatever this returns.
+///
+/// If a post-copy loses its connections, `accept_streams` is also called for each new control channel, from another
+/// thread. It must return soon after the [`Control`] that it is given was cancelled.
 pub fn run<S: Stream>(
-    vm: &dyn TargetVm,
-    stream: S,
-    accept_streams: impl FnOnce(&StreamAuth) -> Result<Vec<S>, ApiError>,
-    params: &Params,
-    control: &Control,
-) -> Result<Received, ApiError> {
-    receive(vm, stream, accept_streams, None, params, control)
-}
-
-/// As [`run`], but a post-copy survives the loss of its connections if the source supports that too.
-/// `accept_streams` is then also called for each new control channel, from another thread, and must return soon after
-/// the [`Control`] that it is given was cancelled.
-pub fn run_with_reconnect<S: Stream>(
     vm: &dyn TargetVm,
     stream: S,
     accept_streams: impl Fn(&StreamAuth, &Control) -> Result<Vec<S>, ApiError> + Sync,
     params: &Params,
     control: &Control,
 ) -> Result<Received, ApiError> {
-    let reconnections = Reconnections::<S>::new(&accept_streams);
-    let accept_first = |auth: &StreamAuth| accept_streams(auth, control);
-    receive(vm, stream, accept_first, Some(&reconnections), params, control)
-}
-
-fn receive<S: Stream>(
-    vm: &dyn TargetVm,
-    stream: S,
-    accept_streams: impl FnOnce(&StreamAuth) -> Result<Vec<S>, ApiError>,
-    reconnections: Option<&Reconnections<'_, S>>,
-    params: &Params,
-    control: &Control,
-) -> Result<Received, ApiError> {
+    let reconnections = &Reconnections::<S>::new(&accept_streams);
+    let accept_streams = |auth: &StreamAuth| accept_streams(auth, control);
     let layout = vm.layout();
     let regions = RegionEnds::new(&layout);
-    let mut protocol = params.protocol(layout, vm.post_copy().map(drop))?;
-    if reconnections.is_some() {
-        protocol = protocol.with_reconnect(RECONNECT_TIMEOUT);
-    }
+    let protocol = params
+        .protocol(layout, vm.post_copy().map(drop))?
+        .with_reconnect(RECONNECT_TIMEOUT);
     let origin = Instant::now();
     let streams = PageReceivers::new(vm, &regions, protocol, control, origin, params.idle_timeout);
     let monitor = ControlMonitor(&streams);
@@ -132,9 +110,7 @@ fn receive<S: Stream>(
         let result = driver.drive();
         streams.end_post_copy(result.as_ref());
         streams.close();
-        if let Some(reconnections) = reconnections {
-            reconnections.close();
-        }
+        reconnections.close();
         if driver.refusal_sent {
             driver.control_channel.discard_input();
         }
@@ -200,7 +176,7 @@ struct Driver<'scope, 'env, S, A> {
     scope: &'scope Scope<'scope, 'env>,
     streams: &'env PageReceivers<'env>,
     accept_streams: Option<A>,
-    reconnections: Option<&'env Reconnections<'env, S>>,
+    reconnections: &'env Reconnections<'env, S>,
     buffers: DecodeBuffers,
     refusal_sent: bool,
     /// Whether a post-copy has begun, in which the target sends requests and the source replies.

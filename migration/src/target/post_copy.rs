@@ -83,9 +83,8 @@ where
 
     /// Starts the thread that accepts new control channels, if the source would open any.
     pub(super) fn listen_again(&self) -> Result<(), ApiError> {
-        let streams = self.streams;
-        let auth = streams.protocol().reconnect_auth();
-        let Some((reconnections, auth)) = self.reconnections.zip(auth) else {
+        let (streams, reconnections) = (self.streams, self.reconnections);
+        let Some(auth) = streams.protocol().reconnect_auth() else {
             return Ok(());
         };
         let thread = Builder::new().name("reconnect".to_owned());
@@ -96,7 +95,7 @@ where
     }
 
     fn replace_control_channel(&mut self) -> Option<Result<ReadyVm, ApiError>> {
-        let stream = self.reconnections?.take(self.streams)?;
+        let stream = self.reconnections.take(self.streams)?;
         let replaced = self.control_channel.replace(stream);
         self.handle_event(replaced.map_or_else(Event::LinkBroken, |()| Event::Reconnected))
     }

@@ -445,10 +445,7 @@ impl TargetProtocol {
         let finished = self.streams_ended | self.broken_streams;
         let streams_finished =
             self.state == State::PostCopy && finished.count_ones() == self.negotiated.streams;
-        let pages = self
-            .missing_pages
-            .as_mut()?
-            .next_pipelined_request(now, streams_finished)?;
+        let pages = self.missing_pages.as_mut()?.next_request(now, streams_finished)?;
         Some(PageRequest { pages })
     }
 

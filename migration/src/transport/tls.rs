@@ -15,7 +15,7 @@ use nix::errno::Errno;
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 use nix::sys::socket::SockaddrStorage;
 use rustls::pki_types::{CertificateDer, ServerName};
-use rustls::{ClientConfig, ClientConnection, ServerConfig, StreamOwned};
+use rustls::{ClientConfig, ServerConfig};
 
 use super::tls_handshake::Handshake;
 use super::tls_stream::TlsStream;
@@ -59,11 +59,9 @@ impl Write for Socket {
 /// One end of a connection between two hosts.
 #[derive(Debug)]
 pub enum HostStream {
-    /// The source's end, encrypted by rustls. Kept for compatibility: [`connect`] returns [`HostStream::Server`].
-    Client(Box<StreamOwned<ClientConnection, Socket>>),
-    /// Either end, encrypted. The name is kept for compatibility.
-    Server(Box<TlsStream>),
-    /// Either end, not encrypted.
+    /// Encrypted.
+    Tls(Box<TlsStream>),
+    /// Not encrypted.
     Plain(Socket),
 }
 
@@ -74,8 +72,7 @@ impl HostStream {
 
     fn tcp(&self) -> &TcpStream {
         match self {
-            Self::Client(stream) => stream.sock.0.get_ref(),
-            Self::Server(stream) => stream.tcp(),
+            Self::Tls(stream) => stream.tcp(),
             Self::Plain(stream) => stream.0.get_ref(),
         }
     }
@@ -83,8 +80,7 @@ impl HostStream {
     /// The peer's certificates, its own first; none without TLS.
     pub(super) fn peer_certificates(&self) -> &[CertificateDer<'_>] {
         match self {
-            Self::Client(stream) => stream.conn.peer_certificates(),
-            Self::Server(stream) => stream.peer_certificates(),
+            Self::Tls(stream) => stream.peer_certificates(),
             Self::Plain(_) => None,
         }
         .unwrap_or_default()
@@ -94,8 +90,7 @@ impl HostStream {
 impl Read for HostStream {
     fn read(&mut self, out: &mut [u8]) -> io::Result<usize> {
         match self {
-            Self::Client(stream) => stream.read(out),
-            Self::Server(stream) => stream.read(out),
+            Self::Tls(stream) => stream.read(out),
             Self::Plain(stream) => stream.read(out),
         }
     }
@@ -104,24 +99,21 @@ impl Read for HostStream {
 impl Write for HostStream {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         match self {
-            Self::Client(stream) => stream.write(bytes),
-            Self::Server(stream) => stream.write(bytes),
+            Self::Tls(stream) => stream.write(bytes),
             Self::Plain(stream) => stream.write(bytes),
         }
     }
 
     fn write_vectored(&mut self, parts: &[io::IoSlice<'_>]) -> io::Result<usize> {
         match self {
-            Self::Client(stream) => stream.write_vectored(parts),
-            Self::Server(stream) => stream.write_vectored(parts),
+            Self::Tls(stream) => stream.write_vectored(parts),
             Self::Plain(stream) => stream.write_vectored(parts),
         }
     }
 
     fn flush(&mut self) -> io::Result<()> {
         match self {
-            Self::Client(stream) => stream.flush(),
-            Self::Server(stream) => stream.flush(),
+            Self::Tls(stream) => stream.flush(),
             Self::Plain(stream) => stream.flush(),
         }
     }
@@ -211,7 +203,7 @@ fn encrypt(
         })
     };
     let handshake = Handshake::client(tls, name).map_err(|error| unusable(&error))?;
-    complete(handshake, tcp, &context, &stop_reason).map(HostStream::Server)
+    complete(handshake, tcp, &context, &stop_reason).map(HostStream::Tls)
 }
 
 /// Connects to a target VMM without TLS: for a page stream, which presents a token from the authenticated control
@@ -273,7 +265,7 @@ pub(super) fn accept_tls(
     prepare(&tcp).map_err(|error| failure(context, &error))?;
     let abandoned = || ApiError::new(Code::Cancelled, "the handshake was abandoned");
     let handshake = Handshake::server(tls).map_err(|error| unusable(&error))?;
-    complete(handshake, tcp, context, &|_| is_cancelled().then(abandoned)).map(HostStream::Server)
+    complete(handshake, tcp, context, &|_| is_cancelled().then(abandoned)).map(HostStream::Tls)
 }
 
 /// The target's end of a connection without TLS.

@@ -212,14 +212,15 @@ impl Cluster {
         params: &source::Params,
         target_params: &target::Params,
         source_control: &Control,
-        mut route: impl FnMut(ConnectionKind, SocketAddr) -> SocketAddr,
+        route: impl FnMut(ConnectionKind, SocketAddr) -> SocketAddr + Send,
     ) -> (Outcome, Result<Received, ApiError>) {
         let listener = Listener::bind(IpAddr::V4(Ipv4Addr::LOCALHOST)).unwrap();
         let addr = listener.addr().unwrap();
         let target_control = quiet();
         let tls = self.host2.rustls_server();
+        let route = std::sync::Mutex::new(route);
         let dial = |way| {
-            let addr = route(way, addr);
+            let addr = route.lock().unwrap()(way, addr);
             let stream = match way {
                 ConnectionKind::Pages { plaintext: true } => connect_plain(addr),
                 _ => connect(
@@ -237,8 +238,9 @@ impl Cluster {
         thread::scope(|scope| {
             let target = scope.spawn(|| {
                 let stream = listener.accept(&tls, |_| Ok(()), &target_control)?;
-                let admit =
-                    |auth: &StreamAuth| listener.accept_streams(&tls, |_| Ok(()), auth, &target_control);
+                let admit = |auth: &StreamAuth, control: &Control| {
+                    listener.accept_streams(&tls, |_| Ok(()), auth, control)
+                };
                 target::run(vms.1, stream, admit, target_params, &target_control)
             });
             let outcome = with_guest(vms.0, || source::run(vms.0, dial, params, source_control));

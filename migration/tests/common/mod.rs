@@ -7,10 +7,12 @@ pub mod cluster;
 use std::sync::{Arc, Condvar, Mutex, MutexGuard};
 use std::time::{Duration, Instant};
 
+use drover_migration::Control;
 use drover_migration::codec::Run;
 use drover_migration::convergence::{Costs, Flush};
 use drover_migration::post_copy::PostCopyVm;
-use drover_migration::target::Received;
+use drover_migration::source::ConnectionKind;
+use drover_migration::target::{Received, StreamAuth};
 use drover_migration::vm::{Layout, PAGE_SIZE, PageSet, Region, SourceVm, TargetVm};
 use drover_proto::{ApiError, Code};
 
@@ -533,5 +535,39 @@ impl Rng {
 
     pub fn byte(&mut self) -> u8 {
         self.next().to_le_bytes()[0]
+    }
+}
+
+/// A dial function that makes its connections one after another.
+pub fn in_turn<S>(
+    dial: impl FnMut(ConnectionKind) -> Result<S, ApiError> + Send,
+) -> impl Fn(ConnectionKind) -> Result<S, ApiError> + Sync {
+    let dial = Mutex::new(dial);
+    move |kind| dial.lock().unwrap()(kind)
+}
+
+/// A dial function for a source whose only connection is `stream`.
+pub fn once<S: Send>(stream: S) -> impl Fn(ConnectionKind) -> Result<S, ApiError> + Sync {
+    let mut stream = Some(stream);
+    in_turn(move |kind| {
+        assert_eq!(kind, ConnectionKind::Control);
+        Ok(stream.take().expect("one connection is made"))
+    })
+}
+
+/// An accept function for a target that gets its page streams from `accept`, and never a new control channel.
+pub fn first_only<S>(
+    accept: impl FnOnce(&StreamAuth) -> Result<Vec<S>, ApiError> + Send,
+) -> impl Fn(&StreamAuth, &Control) -> Result<Vec<S>, ApiError> + Sync {
+    let accept = Mutex::new(Some(accept));
+    move |auth, control| {
+        let first = accept.lock().unwrap().take();
+        if let Some(accept) = first {
+            return accept(auth);
+        }
+        while !control.is_cancelled() {
+            std::thread::sleep(Duration::from_millis(1));
+        }
+        Err(ApiError::new(Code::LinkLost, "no new control channel"))
     }
 }

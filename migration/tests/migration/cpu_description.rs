@@ -11,7 +11,7 @@ use drover_migration::source::{self, Outcome};
 use drover_proto::{ApiError, Code};
 
 use crate::common::cluster::{Cluster, assert_moved, filled_vm_of, quiet, source_params, target_params};
-use crate::common::{FakeVm, Flaw};
+use crate::common::{FakeVm, Flaw, once};
 
 const PAGES: u64 = 256;
 /// Longer than the blackout that the tests allow.
@@ -67,13 +67,8 @@ fn an_older_target_gets_no_description_and_the_costs_of_the_whole_state_apply() 
         codec::encode(&ack, 0, &mut frame).unwrap();
         target.write_all(&frame).unwrap();
         target.shutdown(Shutdown::Write).unwrap();
-        let (vm, mut stream) = (describing(FakeVm::new(4), whole_state_time), Some(stream));
-        let outcome = source::run(
-            &vm,
-            |_| Ok(stream.take().unwrap()),
-            &source_params(1, false),
-            &quiet(),
-        );
+        let vm = describing(FakeVm::new(4), whole_state_time);
+        let outcome = source::run(&vm, once(stream), &source_params(1, false), &quiet());
         assert!(
             matches!(&outcome, Outcome::FailedRunning(fault) if fault.code == code),
             "{outcome:?}"
@@ -98,14 +93,14 @@ fn an_upgrade_whose_description_or_changed_blocks_are_refused_reports_that_the_v
             target.write_all(&frame).unwrap();
         }
         target.shutdown(Shutdown::Write).unwrap();
-        let (vm, mut stream) = (describing(FakeVm::new(4), Duration::ZERO), Some(stream));
+        let vm = describing(FakeVm::new(4), Duration::ZERO);
         // Large enough for the source to wait for an answer.
         vm.lock().changed_blocks = vec![vec![1; 16 << 10]];
         let params = source::Params {
             local: true,
             ..source_params(0, false)
         };
-        let outcome = source::run(&vm, |_| Ok(stream.take().unwrap()), &params, &quiet());
+        let outcome = source::run(&vm, once(stream), &params, &quiet());
         assert!(
             matches!(&outcome, Outcome::FailedRunning(fault) if fault.code == Code::BadState),
             "{features:#x}: {outcome:?}"

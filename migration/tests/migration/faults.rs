@@ -23,7 +23,7 @@ use nix::sys::socket::sockopt::{RcvBuf, TcpMaxSeg};
 use crate::common::cluster::{
     Cluster, PAGES, assert_moved, filled_vm, filled_vm_of, quiet, source_params, target_params,
 };
-use crate::common::{FakeVm, Rng};
+use crate::common::{FakeVm, Rng, once};
 
 /// A short idle timeout. The effective timeout is twelve times as long, because the peer's host responds.
 const SHORT: Duration = Duration::from_millis(60);
@@ -371,7 +371,6 @@ fn to_the_state(message: &Message, lie: impl FnOnce(&mut Ready)) -> Vec<Message>
 /// Runs the source against a target whose replies come from `lie`.
 fn migrate_to_liar(vm: &FakeVm, lie: Lie, idle_timeout: Duration) -> Outcome {
     let (near, far) = UnixStream::pair().unwrap();
-    let mut near = Some(near);
     thread::scope(|scope| {
         scope.spawn(move || {
             let control = quiet();
@@ -390,12 +389,7 @@ fn migrate_to_liar(vm: &FakeVm, lie: Lie, idle_timeout: Duration) -> Outcome {
         });
         let mut params = source_params(1, false);
         params.idle_timeout = idle_timeout;
-        source::run(
-            vm,
-            |_| Ok(near.take().expect("one connection is made")),
-            &params,
-            &quiet(),
-        )
+        source::run(vm, once(near), &params, &quiet())
     })
 }
 

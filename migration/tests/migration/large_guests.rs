@@ -18,7 +18,7 @@ use drover_migration::transport::{FramedStream, IDLE_TIMEOUT};
 use drover_migration::vm::{PAGE_SIZE, PageSet};
 
 use crate::common::cluster::{quiet, source_params, target_params};
-use crate::common::{FakeVm, layout};
+use crate::common::{FakeVm, first_only, layout};
 use crate::post_copy_target::{hello, tell, waiting};
 
 const MIB: u64 = 256;
@@ -207,7 +207,7 @@ fn a_page_of_the_next_round_waits_for_its_older_version_on_another_stream() {
             (FramedStream::new(near, IDLE_TIMEOUT, &control).unwrap(), far)
         });
         let accept = |_: &StreamAuth| Ok(vec![far_fast, far_slow]);
-        scope.spawn(|| target::run(&vm, far, accept, &target_params(false), &control));
+        scope.spawn(|| target::run(&vm, far, first_only(accept), &target_params(false), &control));
         let hello = source_params(2, false).config(&layout(1), 1, Costs::NONE).hello;
         channel.send(&Message::Hello(hello)).unwrap();
         let mut buffer = Vec::new();

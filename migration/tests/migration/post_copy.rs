@@ -3,7 +3,7 @@
 
 use std::collections::VecDeque;
 use std::net::{Shutdown, TcpListener, TcpStream};
-use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, Weak};
 use std::thread;
 use std::time::Duration;
@@ -21,7 +21,7 @@ use drover_proto::v1::{Compression, MigrationOptions};
 use drover_proto::{ApiError, Code};
 use proptest::prelude::*;
 
-use crate::common::{FakeVm, Flaw, Look, Rng, layout};
+use crate::common::{FakeVm, Flaw, Look, Rng, first_only, layout};
 
 const STREAMS: u32 = 2;
 const OUTAGES_MAX: u32 = 4;
@@ -965,7 +965,13 @@ fn migrate_with(
         let target = scope.spawn(|| {
             let stream = accepted(&listener);
             let admit = |auth: &StreamAuth| admit(&listener, auth);
-            target::run(target_vm, stream, admit, &target_params, &target_control)
+            target::run(
+                target_vm,
+                stream,
+                first_only(admit),
+                &target_params,
+                &target_control,
+            )
         });
         let outcome = source::run(source_vm, dial, &source_params, &source_control);
         // Unblock a target that is still waiting for a connection.
@@ -1050,22 +1056,6 @@ fn post_copy_survives_a_broken_page_stream() {
     });
     assert_eq!(outcome, Outcome::AwaitOutcome);
     assert!(received.unwrap().receipt.post_copy.is_some());
-}
-
-#[test]
-fn a_broken_control_channel_without_reconnect_loses_the_vm() {
-    let (source_vm, target_vm) = (filled_vm(), FakeVm::new(PAGES));
-    let lost = AtomicUsize::new(0);
-    let (outcome, received) = migrate(&source_vm, &target_vm, |vm, expected, wires| {
-        wires.cut(0..3);
-        lost.store(roam(vm, expected), Ordering::Relaxed);
-    });
-    let Outcome::FailedPaused(fault) = outcome else {
-        panic!("{outcome:?}")
-    };
-    assert_eq!(fault.code, Code::LinkLost);
-    assert_eq!(received.unwrap_err().code, Code::PostCopyLost);
-    assert!(lost.into_inner() > 0, "there was nothing to lose");
 }
 
 #[test]

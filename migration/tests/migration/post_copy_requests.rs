@@ -15,8 +15,8 @@ use drover_migration::vm::PageSet;
 use drover_pki::host_dns;
 use nix::sys::socket::{AddressFamily, SockFlag, SockType, setsockopt, socket, sockopt};
 
-use crate::common::FakeVm;
 use crate::common::cluster::{Cluster, quiet, target_params};
+use crate::common::{FakeVm, first_only};
 use crate::post_copy_target::{cut, hello, last_round, state, tell, waiting};
 
 /// 256 MiB.
@@ -246,7 +246,7 @@ fn with_ready_target(script: impl Fn(&mut Source<'_>, &FakeVm)) {
         });
         setsockopt(far.socket().unwrap(), sockopt::SndBuf, &0).unwrap();
         let admit = |_: &StreamAuth| Ok(vec![pages_far]);
-        scope.spawn(|| target::run(&vm, far, admit, &target_params(false), &control));
+        scope.spawn(|| target::run(&vm, far, first_only(admit), &target_params(false), &control));
         let [mut source, mut pages] =
             [near, pages_near].map(|stream| FramedStream::new(stream, IDLE_TIMEOUT, &control).unwrap());
         pages.send(&STREAM_END).unwrap();

@@ -20,8 +20,8 @@ use drover_pki::host_dns;
 use drover_proto::{ApiError, Code};
 use nix::sys::socket::{AddressFamily, SockFlag, SockType, socket};
 
-use crate::common::FakeVm;
 use crate::common::cluster::{Cluster, PAGES, filled_vm, quiet, source_params, target_params};
+use crate::common::{FakeVm, in_turn};
 use crate::post_copy::roam;
 
 /// A connection that fails after `bytes_left` more bytes are written.
@@ -83,7 +83,7 @@ struct Ends {
 fn migrate(
     cluster: &Cluster,
     while_waiting: impl Fn(&Control) + Sync,
-    mut reconnect: impl FnMut(SocketAddr) -> Option<usize>,
+    mut reconnect: impl FnMut(SocketAddr) -> Option<usize> + Send,
 ) -> Ends {
     let (source_vm, target_vm) = (filled_vm(), FakeVm::new(PAGES));
     let listener = Listener::bind(IpAddr::V4(Ipv4Addr::LOCALHOST)).unwrap();
@@ -157,8 +157,7 @@ fn migrate(
                 listener.accept_streams(&tls, |_| Ok(()), auth, control)
             };
             let stream = listener.accept(&tls, |_| Ok(()), &target_control).unwrap();
-            let received =
-                target::run_with_reconnect(&target_vm, stream, admit, &target_params(false), &target_control);
+            let received = target::run(&target_vm, stream, admit, &target_params(false), &target_control);
             if received.is_err() {
                 // Cancel the source, as its agent would.
                 source_control.cancel();
@@ -167,7 +166,7 @@ fn migrate(
             received
         });
         Ends {
-            source: source::run(&source_vm, dial, &params, &source_control),
+            source: source::run(&source_vm, in_turn(dial), &params, &source_control),
             target: target.join().unwrap(),
             lost_pages: guest.join().unwrap(),
         }

@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use drover_migration::Control;
 use drover_migration::codec::{self, Hello, Message};
-use drover_migration::source::{self, ConnectionKind, Outcome};
+use drover_migration::source::{self, Outcome};
 use drover_migration::target::{self, Received, StreamAuth};
 use drover_migration::transport::{Listener, connect};
 use drover_pki::{CertificateDer, ClusterCa, Credentials, IdentityKind, host_dns, identity_of};
@@ -18,7 +18,7 @@ use drover_proto::v1::{Compression, MigrationOptions, MigrationPhase};
 use drover_proto::{ApiError, Code};
 
 use crate::common::cluster::{self, quiet};
-use crate::common::{FakeVm, Flaw, Rng};
+use crate::common::{FakeVm, Flaw, Rng, once};
 
 const PAGES: u64 = 2048;
 
@@ -37,17 +37,8 @@ fn target_params() -> target::Params {
     cluster::target_params(false)
 }
 
-/// A dial function that provides only the control channel.
-fn once<S>(stream: S) -> impl FnMut(ConnectionKind) -> Result<S, ApiError> {
-    let mut stream = Some(stream);
-    move |way| {
-        assert_eq!(way, ConnectionKind::Control);
-        Ok(stream.take().expect("one connection is made"))
-    }
-}
-
 /// An accept function for a target that expects no page streams.
-fn alone<S>(auth: &StreamAuth) -> Result<Vec<S>, ApiError> {
+fn alone<S>(auth: &StreamAuth, _: &Control) -> Result<Vec<S>, ApiError> {
     panic!("{auth:?} was asked for")
 }
 

@@ -22,7 +22,7 @@ use nix::sys::socket::{MsgFlags, recv};
 use crate::common::cluster::{
     Cluster, PAGES, assert_moved, filled_vm, quiet, source_params, target_params, with_guest,
 };
-use crate::common::{FakeVm, Flaw, Rng};
+use crate::common::{FakeVm, Flaw, Rng, first_only, in_turn};
 
 /// A short idle timeout. The effective timeout is twelve times as long, because the peer's host responds.
 const SHORT: Duration = Duration::from_millis(60);
@@ -309,7 +309,8 @@ fn migrate_with_trouble(
             idle_timeout: params.idle_timeout,
             ..target_params(true)
         };
-        let target = scope.spawn(move || target::run(vms.1, far_link, admit, &target_params, &quiet()));
+        let target =
+            scope.spawn(move || target::run(vms.1, far_link, first_only(admit), &target_params, &quiet()));
         let mut ended = Some(ended);
         let dial = |way| {
             if way == ConnectionKind::Control {
@@ -327,7 +328,7 @@ fn migrate_with_trouble(
             give.send(mid).unwrap();
             Ok(near)
         };
-        let outcome = with_guest(vms.0, || source::run(vms.0, dial, params, control));
+        let outcome = with_guest(vms.0, || source::run(vms.0, in_turn(dial), params, control));
         let received = target.join().unwrap();
         drop(end);
         (outcome, received)

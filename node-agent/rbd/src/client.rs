@@ -95,12 +95,7 @@ impl Pool {
     ///
     /// # Errors
     /// Each error states the problem and its remedy. The kind is `TimedOut` if Ceph has not answered.
-    pub fn connect(settings: &Settings, timeout: Option<Duration>) -> io::Result<Self> {
-        Self::connect_in(settings, &Layout::default(), timeout)
-    }
-
-    /// [`Self::connect`] with a namespace or a data pool.
-    pub fn connect_in(settings: &Settings, layout: &Layout, timeout: Option<Duration>) -> io::Result<Self> {
+    pub fn connect(settings: &Settings, layout: &Layout, timeout: Option<Duration>) -> io::Result<Self> {
         Self::connect_with(settings, layout, timeout, timeout.is_none())
     }
 

@@ -27,4 +27,4 @@ pub use fencing::{
 };
 pub use fencing_check::check_fencing;
 pub use flattening::PIN;
-pub use server::{serve, serve_in, serve_with_indexes};
+pub use server::serve;

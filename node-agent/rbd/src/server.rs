@@ -175,7 +175,7 @@ fn open_image<'a>(
     writable: bool,
 ) -> io::Result<Image<'a>> {
     let connected = loop {
-        match Pool::connect_in(settings, layout, None) {
+        match Pool::connect(settings, layout, None) {
             Err(error) if error.kind() == io::ErrorKind::TimedOut => {}
             connected => break connected?,
         }
@@ -421,26 +421,12 @@ fn exit_after_hangup(stream: &UnixStream, removing: &Mutex<()>) {
 
 /// Serves the image `name` on `stream` until the stream closes. Call it in a process of its own: it may end the process.
 ///
+/// `unpin` is called once an image that has a [pin](crate::PIN) is flattened. A new snapshot is kept only if its index exists:
+/// the image named `index_prefix` plus the snapshot's name. Without a prefix, all snapshots are kept.
+///
 /// # Errors
 /// The image cannot be opened, which is reported to the VMM; or the VMM breaks the protocol.
-pub fn serve(stream: &UnixStream, settings: &Settings, name: &str, writable: bool) -> io::Result<()> {
-    serve_in(stream, (settings, &Layout::default()), name, writable, &|| Ok(()))
-}
-
-/// [`serve`] with a namespace or a data pool. `unpin` is called once an image that has a [pin](crate::PIN) is flattened.
-pub fn serve_in(
-    stream: &UnixStream,
-    (settings, layout): (&Settings, &Layout),
-    name: &str,
-    writable: bool,
-    unpin: &(dyn Fn() -> io::Result<()> + Sync),
-) -> io::Result<()> {
-    serve_with_indexes(stream, (settings, layout), name, writable, unpin, None)
-}
-
-/// [`serve_in`] that keeps a new snapshot only if its index exists: the image named `index_prefix` plus the snapshot's name.
-/// Without a prefix, all snapshots are kept.
-pub fn serve_with_indexes(
+pub fn serve(
     stream: &UnixStream,
     (settings, layout): (&Settings, &Layout),
     name: &str,

@@ -7,8 +7,7 @@ use std::time::Duration;
 use drover_proto::lineage::LINEAGE_FIELD;
 use drover_proto::load::REPORT_INTERVAL_MAX;
 use drover_proto::v1::{
-    HeartbeatRequest, HeartbeatResponse, HostDesired, Lineage, LoadReport, PoolStatus, Settings,
-    WatchDesiredRequest,
+    HeartbeatRequest, HeartbeatResponse, HostDesired, Lineage, LoadReport, Settings, WatchDesiredRequest,
 };
 use drover_proto::{ApiError, Code};
 use tokio::sync::{Notify, watch};
@@ -86,22 +85,9 @@ impl Contact<'_> {
     }
 
     /// Renews the lease forever. An answer to an earlier heartbeat still counts after the next one was sent, so a lease also
-    /// survives a latency of nearly the lease duration. `grants` gets each answer, with the send time of its request.
+    /// survives a latency of nearly the lease duration. `complete` adds fields to each request. `grants` gets each
+    /// answer, with the send time of its request and the cluster lineage under which that was sent.
     pub async fn heartbeat(
-        self,
-        pools: impl Fn() -> Vec<PoolStatus>,
-        grants: impl Fn(u64, HeartbeatResponse) -> Grants,
-    ) {
-        self.heartbeat_with(
-            |request| request.pools = pools(),
-            |sent_ns, _, answer| grants(sent_ns, answer),
-        )
-        .await;
-    }
-
-    /// Like [`Self::heartbeat`], with two additions: `complete` adds fields to each request, and `grants` also receives
-    /// the cluster lineage under which the request was sent.
-    pub async fn heartbeat_with(
         self,
         complete: impl Fn(&mut HeartbeatRequest),
         grants: impl Fn(u64, Lineage, HeartbeatResponse) -> Grants,
@@ -206,9 +192,8 @@ impl Contact<'_> {
         sleep(interval.clamp(REPORT_INTERVAL_MIN, REPORT_INTERVAL_MAX)).await;
     }
 
-    /// Waits until the desired state differs from `known`, then updates `known`. Jobs stay in the format that the
-    /// controller sent. After a cluster restore, an unchanged state also counts as a change, because the controllers
-    /// have lost the agent's reports about it.
+    /// Waits until the desired state differs from `known`, then updates `known`. After a cluster restore, an unchanged
+    /// state also counts as a change, because the controllers have lost the agent's reports about it.
     pub async fn await_change(self, known: &mut HostDesired) {
         let mut errors = ErrorLogger::new("watch of the desired state");
         let mut grants = self.grants.subscribe();

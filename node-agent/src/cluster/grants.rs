@@ -13,7 +13,7 @@ pub struct Grants {
     pub deadline_ns: u64,
     /// The revision of the desired state.
     pub revision: u64,
-    /// The revision of the desired state, excluding changes of peers; 0 from older controllers.
+    /// The revision of the desired state, excluding changes of peers.
     pub base_revision: u64,
     /// The VMs that may run here, by name and epoch.
     pub granted: BTreeMap<(String, u64), LeaseTerms>,

@@ -17,16 +17,15 @@ use tokio::time::{Instant, sleep};
 use super::contact::{Contact, RETRY_INTERVAL, retry_interval};
 use super::grants::Grants;
 use super::lineage::{self, Registration};
-use super::older_controllers::lists_to_jobs;
 use super::runs;
 use crate::context::Context;
 use crate::host::background::in_place;
 use crate::host::systemd_watchdog;
-use crate::storage::stalls::stalled_starts;
 use crate::supervisor::events::Event;
 use crate::util::clock::boottime_ns;
 use crate::util::error_logger::ErrorLogger;
 use crate::util::files::path_error;
+use crate::util::releases::check_controllers;
 
 /// Time limit of one attempt to register, which controllers write to their log.
 const REGISTER_TIMEOUT: Duration = Duration::from_secs(5);
@@ -51,12 +50,12 @@ pub(crate) fn contact(context: &Context) -> Contact<'_> {
 /// Renews the lease forever.
 pub async fn heartbeat(context: Arc<Context>) {
     contact(&context)
-        .heartbeat_with(
+        .heartbeat(
             |request| {
                 let settings = *context.settings.borrow();
                 systemd_watchdog::note_attempt(settings.map_or(0, |settings| settings.heartbeat_ms));
                 request.pools = context.storage.pool_statuses();
-                request.stalled_starts = stalled_starts(&context);
+                request.stalled_starts = context.stalled_starts();
                 request.problem = context.problem.borrow().clone();
                 request.keeper = context.keeper.known.borrow().report.clone();
             },
@@ -79,7 +78,6 @@ pub async fn watch_desired(context: Arc<Context>, events: mpsc::Sender<Event>) {
     let mut known = HostDesired::default();
     loop {
         contact(&context).await_change(&mut known).await;
-        lists_to_jobs(&mut known);
         let event = Event::Desired {
             desired: known.clone(),
             received_ns: boottime_ns(),
@@ -115,7 +113,7 @@ pub async fn register(context: Arc<Context>, mut spec: HostSpec) {
         spec.dropped_traffic.clone_from(&offer.dropped_traffic);
         spec.tunnel_mtu = offer.tunnel_mtu;
         spec.nat.clone_from(&offer.nat);
-        // Never send an empty `firewall`, because the controllers would take this agent for an older version.
+        // Never send an empty `firewall`, because the controllers would take that for an agent without a firewall.
         spec.firewall = match offer.firewall.as_str() {
             "" => "it offers no networks".to_owned(),
             known => known.to_owned(),
@@ -218,6 +216,9 @@ async fn register_once(context: &Context, spec: &HostSpec) -> Result<Settings, A
         .enter_cluster(lineage, level, request.runs.is_some(), &answer.get_ref().terms)
         .await?;
     join_cluster(context, &answer)?;
+    if let Err(fault) = check_controllers(answer.get_ref()) {
+        tracing::error!("{fault}");
+    }
     (context.registered_level).store(answer.get_ref().feature_level, Ordering::Relaxed);
     Ok(answer.into_inner().settings.unwrap_or_default())
 }

@@ -12,7 +12,6 @@ pub mod lineage;
 pub mod lineage_link;
 pub(crate) mod load;
 pub mod loops;
-pub(crate) mod older_controllers;
 pub(crate) mod revocations;
 pub mod runs;
 mod second_link;

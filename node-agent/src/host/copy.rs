@@ -134,11 +134,6 @@ fn must_sync(space: Option<Space>, unsynced_bytes: u64) -> bool {
     space.is_some_and(|space| space.check(unsynced_bytes.saturating_mul(COPIES_MAX)).is_err())
 }
 
-/// Writes `data` with a single call of [`GuardedWriter::write`], skipping zeros.
-pub fn write_nonzero(to: &File, data: &[u8], at: u64) -> io::Result<()> {
-    GuardedWriter::default().write(to, data, at)
-}
-
 /// Fails if little more than the reserve is left on the file system of `file`.
 pub fn check_space(file: &File) -> io::Result<()> {
     Ok(Guard::for_copy().renew(0, Space::of_file(file))?)
@@ -236,13 +231,13 @@ mod tests {
     }
 
     #[test]
-    fn write_nonzero_allocates_no_space_for_zeros() {
+    fn guarded_writer_allocates_no_space_for_zeros() {
         let dir = tempfile::tempdir().unwrap();
         let to = File::create_new(dir.path().join("to")).unwrap();
         let mut data = vec![0; 64 * PIECE_BYTES];
         to.set_len(data.len() as u64).unwrap();
         data[9 * PIECE_BYTES + 17] = 7;
-        write_nonzero(&to, &data, 0).unwrap();
+        GuardedWriter::default().write(&to, &data, 0).unwrap();
         assert!(std::fs::read(dir.path().join("to")).unwrap() == data);
         let allocated = std::os::unix::fs::MetadataExt::blocks(&to.metadata().unwrap()) * 512;
         assert!(

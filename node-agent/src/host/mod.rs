@@ -16,6 +16,3 @@ pub(crate) mod priority;
 pub mod process;
 pub mod store;
 pub mod systemd_watchdog;
-
-#[doc(hidden)]
-pub use crate::compat::host::*;

@@ -19,6 +19,7 @@ use super::terms::KnownTerms;
 use crate::context::Context;
 use crate::util::clock::boottime_ns;
 use crate::util::error_logger::ErrorLogger;
+use crate::util::releases::check_version;
 
 /// Status polls per lease period, for long leases, while the keeper probes witness candidates.
 const SURVEY_CALLS_PER_LEASE: u64 = 10;
@@ -171,6 +172,10 @@ impl Session {
                 if !handle.change(|known| known.adopt(&status)) {
                     handle.kill("it has the terms of another cluster").await?;
                     return Err(replaced());
+                }
+                let remedy = "the agent replaces it, unless `ctl host keep-running` is in effect";
+                if let Err(fault) = check_version("the keeper", &status.build, remedy) {
+                    tracing::error!("{fault}");
                 }
                 (status.instance, None)
             }

@@ -1,7 +1,7 @@
 //! The actions that [`super::reconcile`] returns.
 
 use drover_proto::v1::{
-    CancelDetachRequest, DetachDiskRequest, DetachNicRequest, Job, MigrationPhase, Network, Reason, Removal,
+    CancelDetachRequest, DetachDiskRequest, DetachNicRequest, Job, MigrationPhase, Network, Reason,
     ReportSnapshotRequest, SetMemoryRequest, Snapshot, StartOutgoingRequest, VmDesired, VmDevices, VmDisk,
     VmNic, VmState, Volume,
 };
@@ -210,12 +210,6 @@ pub enum Action {
         /// The job.
         job: Box<Job>,
     },
-    /// Kept for API compatibility and never returned; see `RunJob`.
-    #[doc(hidden)]
-    Fill { volume: Box<Volume> },
-    /// Kept for API compatibility and never returned; see `RunJob`.
-    #[doc(hidden)]
-    Remove { removal: Removal },
     /// Allow grants for a target VMM, because its hand-over is committed.
     ConfirmEpoch {
         /// The target's VMM.

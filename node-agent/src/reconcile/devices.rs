@@ -368,7 +368,7 @@ pub fn obstacle_to_moves(status: &VmmStatus, desired_vm: &VmDesired, moved: &[Mo
     let first = &moved.first()?.volume;
     let Some(current) = status.devices.as_ref().filter(|all| all.supports_disk_moves) else {
         let message =
-            format!("the VMM of {vm} is too old to move volume {first}; run `ctl vm upgrade {vm}` first");
+            format!("the VMM of {vm} is too old to move volume {first}; stop and start the VM first");
         return Some(reason(Code::ProtocolVersion, message));
     };
     let spec = with_slots(desired_vm.spec.as_ref()?);

@@ -41,9 +41,6 @@ pub(crate) use devices::disks_of;
 pub use devices::{target_mib, with_slots};
 pub use snapshots::progress as progress_of;
 
-#[doc(hidden)]
-pub use crate::compat::reconcile::*;
-
 use drover_proto::Code;
 use drover_proto::v1::{
     HostDesired, Migration, MigrationPhase, Reason, StartOutgoingRequest, VmDesired, VmRole, VmState,

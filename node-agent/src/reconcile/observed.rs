@@ -89,7 +89,7 @@ pub struct VmmStatus {
     pub reason: Option<Reason>,
     /// The outgoing migration, in progress or finished.
     pub outgoing: Option<String>,
-    /// The VM's devices; older VMMs do not report them.
+    /// The VM's devices, once its VM is built.
     pub devices: Option<VmmDevices>,
     /// The newest snapshot, in progress or finished.
     pub snapshot: Option<VmmSnapshot>,

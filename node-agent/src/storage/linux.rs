@@ -28,7 +28,7 @@ use super::volumes::{self, Files};
 use super::{MayContinue, Observer, Storage, bases, sizes, stalls};
 use crate::ceph::calls;
 use crate::config::Config;
-pub(crate) use crate::host::background::blocking;
+use crate::host::background::blocking;
 use crate::host::file_watch::{FileWatch, POLL_INTERVAL};
 use crate::host::{firmware, store};
 use crate::images::convert::confined::Confinement;

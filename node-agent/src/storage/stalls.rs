@@ -3,12 +3,11 @@
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use drover_proto::v1::{PoolStatus, VmRef};
+use drover_proto::v1::PoolStatus;
 use drover_proto::{ApiError, Code};
 use tokio::time::sleep;
 
 use super::volumes::not_desired;
-use crate::context::Context;
 use crate::vmm::handle::VmmHandle;
 
 /// The value of `PoolStatus.kind` for Ceph pools.
@@ -78,25 +77,14 @@ where
     outcome
 }
 
-/// The starts that wait in [`wait_out`]. A pool's status does not reveal them all, because its check reads only one object.
-pub(crate) fn stalled_starts(context: &Context) -> Vec<VmRef> {
-    let vmms = context.lock_vmms();
-    vmms.values()
-        .filter(|vmm| vmm.id.migration().is_none() && vmm.stalled.load(Ordering::SeqCst))
-        .map(|vmm| VmRef {
-            vm: vmm.id.vm.clone(),
-            epoch: vmm.id.epoch,
-            ..VmRef::default()
-        })
-        .collect()
-}
-
 #[cfg(test)]
 mod tests {
     use std::cell::{Cell, RefCell};
     use std::future::ready;
     use std::path::PathBuf;
     use std::sync::Arc;
+
+    use drover_proto::v1::VmRef;
 
     use super::*;
     use crate::tests_support::idle_agent;
@@ -139,7 +127,7 @@ mod tests {
         context.lock_vmms().insert(vmm.id.clone(), vmm.clone());
         let reports = RefCell::new(Vec::new());
         let attempt = || {
-            reports.borrow_mut().push(stalled_starts(&context));
+            reports.borrow_mut().push(context.stalled_starts());
             ready(match reports.borrow().len() {
                 1 => Err(ApiError::new(Code::PoolStalled, "failed")),
                 _ => Ok(()),
@@ -152,7 +140,7 @@ mod tests {
             ..VmRef::default()
         };
         assert_eq!(reports.into_inner(), [Vec::new(), vec![start]]);
-        assert!(stalled_starts(&context).is_empty());
+        assert!(context.stalled_starts().is_empty());
     }
 
     #[test]

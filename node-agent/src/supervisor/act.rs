@@ -78,10 +78,6 @@ pub(super) async fn execute(
             phase,
         } => {
             if phase == drover_proto::v1::MigrationPhase::PostCopy {
-                // Skip the report for older controllers, which would reject every retry for as long as the target waits.
-                if !task::knows_ended_sources(context) {
-                    return Ok(Effect::Nothing);
-                }
                 tracing::info!(migration, "reporting that {}", reason.message);
             } else {
                 tracing::warn!(migration, "requesting the abort: {}", reason.message);
@@ -437,12 +433,9 @@ async fn report_end(
     vm: &str,
     epoch: u64,
     state: VmState,
-    mut reason: Reason,
+    reason: Reason,
     host_left: bool,
 ) -> Result<(), ApiError> {
-    if !task::knows_guest_crashes(context) {
-        drover_proto::crash::use_older_code(&mut reason);
-    }
     tracing::info!(
         vm,
         epoch,

@@ -528,12 +528,7 @@ fn key_of(action: &Action) -> Option<&VmmId> {
         | Action::ReportSnapshot { id, .. }
         | Action::BeginRestore { id, .. }
         | Action::Forget { id } => Some(id),
-        Action::ReportMissing { .. }
-        | Action::Abort { .. }
-        | Action::RunJob { .. }
-        | Action::Fill { .. }
-        | Action::Remove { .. }
-        | Action::Confirm => None,
+        Action::ReportMissing { .. } | Action::Abort { .. } | Action::RunJob { .. } | Action::Confirm => None,
     }
 }
 

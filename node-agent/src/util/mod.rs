@@ -5,3 +5,4 @@ pub mod clock;
 pub(crate) mod error_logger;
 pub(crate) mod files;
 pub(crate) mod pause;
+pub(crate) mod releases;

@@ -15,6 +15,7 @@ use tonic::{Response, Status};
 
 use super::id::VmmId;
 use crate::host::store::{is_restored, was_granted};
+use crate::util::releases::check_version;
 
 /// Time limit of a call that a VMM answers from memory.
 pub const VMM_CALL_TIMEOUT: Duration = Duration::from_secs(2);
@@ -136,6 +137,19 @@ impl VmmHandle {
     /// The last info, if the VMM ever answered.
     pub fn newest_info(&self) -> Option<VmmInfo> {
         self.info.borrow().clone()
+    }
+
+    /// Fails if the VMM has reported a version that this agent does not support.
+    pub(crate) fn check_version(&self) -> Result<(), ApiError> {
+        let info = self.info.borrow();
+        let build = info.as_ref().and_then(|info| info.build.as_ref());
+        let remedy = format!(
+            "the guest keeps running; stop and start VM {} to replace its VMM",
+            self.id.vm
+        );
+        build.map_or(Ok(()), |build| {
+            check_version("the VM's VMM", &build.version, &remedy)
+        })
     }
 
     /// Stores the info unless a newer one is known: answers to a watch and to other calls can arrive out of order.

@@ -50,8 +50,6 @@ const ANSWER_CHARS_MAX: usize = 16_000;
 const EXPORT: &str = "--export";
 /// The answer for a supported feature.
 const OK: &str = "ok";
-/// The exit code of a program that does not know the option (clap's code for usage errors).
-const USAGE: i32 = 2;
 
 /// The result of querying the installed VMM program for its version or for a feature.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -61,8 +59,6 @@ pub enum Answer {
     Pending,
     /// The first line of the program's output.
     Reported(String),
-    /// The program does not know the option: it is too old.
-    Unsupported(String),
     /// The program failed. The string is the reason.
     Failed(String),
 }
@@ -92,7 +88,7 @@ impl Answer {
         match self {
             Self::Pending => "the installed VMM has not answered yet".to_owned(),
             Self::Reported(what) => what.clone(),
-            Self::Unsupported(why) | Self::Failed(why) => {
+            Self::Failed(why) => {
                 format!("the installed VMM cannot report its support: {why}")
             }
         }
@@ -104,7 +100,7 @@ impl fmt::Display for Answer {
         match self {
             Self::Pending => f.write_str("no answer yet"),
             Self::Reported(what) => f.write_str(what),
-            Self::Unsupported(why) | Self::Failed(why) => write!(f, "no answer: {why}"),
+            Self::Failed(why) => write!(f, "no answer: {why}"),
         }
     }
 }
@@ -112,7 +108,8 @@ impl fmt::Display for Answer {
 /// The version and features that the installed VMM has reported.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct VmmSupport {
-    version: Answer,
+    /// The output of `--version`.
+    pub version: Answer,
     post_copy: Answer,
     exports: Answer,
     device_model: Answer,
@@ -166,7 +163,7 @@ impl VmmSupport {
     }
 
     /// The CPU features that the VMM can expose to guests beyond their CPU profile, sorted; empty until the VMM has
-    /// answered, or if it is too old.
+    /// answered.
     pub fn cpu_features(&self) -> Vec<String> {
         self.cpu_features.names()
     }
@@ -176,7 +173,7 @@ impl VmmSupport {
         self.cpu_extensions.names()
     }
 
-    /// The CPU as KVM offers it; `None` if the VMM has not answered yet or is too old.
+    /// The CPU as KVM offers it; `None` if the VMM has not answered yet.
     pub fn kvm_cpu(&self) -> Option<KvmCpu> {
         match &self.kvm_cpu {
             Answer::Reported(text) => KvmCpu::from_line(text),
@@ -281,7 +278,6 @@ impl InstalledVmm {
             // Keep polling for missing post-copy support, which depends on the host. Other answers depend only on the program.
             let is_final = match &answer {
                 Answer::Reported(what) => what == OK || question != "--post-copy",
-                Answer::Unsupported(_) => true,
                 _ => false,
             };
             self.store_answer(question, place, answer);
@@ -364,13 +360,7 @@ async fn answer(program: &Path, question: &str, time_limit: Duration) -> Answer 
             tracing::warn!("the installed VMM was killed while it ran {question}; retrying");
             Answer::Pending
         }
-        Ok(Ok(output)) => {
-            let why = format!("{question} ended with {}", output.status);
-            match output.status.code() {
-                Some(USAGE) => Answer::Unsupported(why),
-                _ => Answer::Failed(why),
-            }
-        }
+        Ok(Ok(output)) => Answer::Failed(format!("{question} ended with {}", output.status)),
     }
 }
 
@@ -552,7 +542,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn query_distinguishes_unsupported_option_failure_and_sigkill() {
+    async fn query_distinguishes_failure_and_sigkill() {
         let dir = tempfile::tempdir().unwrap();
         let program = dir.path().join("drover-vmm");
         // Reset the SIGINT handler, because a shell's background jobs and their children ignore that signal.
@@ -564,10 +554,6 @@ mod tests {
         );
         assert_eq!(answer(&program, "9", ANSWER_TIMEOUT_MAX).await, Answer::Pending);
         install(&program, "#!/bin/sh\nexit $1\n");
-        assert!(matches!(
-            answer(&program, "2", ANSWER_TIMEOUT_MAX).await,
-            Answer::Unsupported(_)
-        ));
         assert!(matches!(
             answer(&program, "127", ANSWER_TIMEOUT_MAX).await,
             Answer::Failed(_)

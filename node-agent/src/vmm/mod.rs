@@ -9,6 +9,3 @@ pub mod reports;
 pub mod sandbox;
 pub mod seed;
 pub mod task;
-
-#[doc(hidden)]
-pub use crate::compat::vmm::*;

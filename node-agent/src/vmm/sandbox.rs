@@ -157,9 +157,6 @@ impl Sandbox {
                 format!("without control groups ({reason})")
             }
             (Answer::Reported(what), Err(reason)) => format!("{what}, control groups ({reason})"),
-            (Answer::Unsupported(reason), _) => {
-                format!("no sandbox: the installed VMM is too old: {reason}")
-            }
             (Answer::Failed(reason), _) => format!("the installed VMM cannot report its sandbox: {reason}"),
         }
     }
@@ -192,29 +189,13 @@ impl Sandbox {
         }
     }
 
-    /// The sandbox section of a VMM's configuration; `None` if the sandbox is off or unsupported. `answer`: from the
-    /// installed VMM.
-    ///
-    /// # Errors
-    /// `vmm_start_failed`: a sandbox is required but the installed VMM does not support it.
-    pub fn vmm_config(&self, answer: &Answer) -> Result<Option<SandboxConfig>, ApiError> {
-        let required = self.mode == SandboxMode::Required;
-        match answer {
-            _ if !self.is_enabled() => return Ok(None),
-            Answer::Unsupported(_) if required => {
-                let reason = self.status(answer);
-                let message = format!("this host requires a sandbox for its VMMs: {reason}");
-                return Err(ApiError::new(Code::VmmStartFailed, message));
-            }
-            Answer::Unsupported(_) => return Ok(None),
-            // Configure a sandbox even if the query failed or is pending, and let the VMM decide.
-            Answer::Pending | Answer::Reported(_) | Answer::Failed(_) => {}
-        }
-        Ok(Some(SandboxConfig {
+    /// The sandbox section of a VMM's configuration; `None` if the sandbox is off.
+    pub fn vmm_config(&self) -> Option<SandboxConfig> {
+        self.is_enabled().then(|| SandboxConfig {
             uid: self.user.map(|user| user.uid),
             gid: self.user.map(|user| user.gid),
-            required,
-        }))
+            required: self.mode == SandboxMode::Required,
+        })
     }
 }
 
@@ -403,7 +384,7 @@ pub async fn pass_migration_fds(
         let one = |_| socket(family, SockType::Stream, SockFlag::SOCK_CLOEXEC, None).map_err(io::Error::from);
         (0..COUNT_MAX).map(one).collect()
     };
-    // 32 page streams, the control channel and the disks need two messages. An older VMM keeps only the second.
+    // 32 page streams, the control channel and the disks need two messages.
     pass(folder, Kind::Tcp, id, open).await?;
     pass(folder, Kind::Tcp, id, open).await
 }
@@ -419,25 +400,14 @@ mod tests {
     }
 
     #[test]
-    fn sandbox_config_is_omitted_only_if_off_or_unsupported() {
-        let said = |what: &str| Answer::Reported(what.to_owned());
-        let unknown = Answer::Unsupported("--sandbox ended with exit status: 2".to_owned());
-        let failed = Answer::Failed("--sandbox ended with signal: 11".to_owned());
-        let answers = [
-            (SandboxMode::BestEffort, unknown.clone(), Ok(false)),
-            (SandboxMode::BestEffort, said("without empty root"), Ok(true)),
-            (SandboxMode::BestEffort, failed.clone(), Ok(true)),
-            (SandboxMode::BestEffort, Answer::Pending, Ok(true)),
-            (SandboxMode::Required, said("ok"), Ok(true)),
-            (SandboxMode::Required, failed, Ok(true)),
-            (SandboxMode::Required, unknown, Err(())),
-            (SandboxMode::Off, said("ok"), Ok(false)),
-        ];
-        for (mode, answer, wanted) in answers {
+    fn sandbox_config_is_omitted_only_if_off() {
+        for (mode, required) in [
+            (SandboxMode::BestEffort, Some(false)),
+            (SandboxMode::Required, Some(true)),
+            (SandboxMode::Off, None),
+        ] {
             let sandbox = Sandbox::new(mode, Some(Ids { uid: 7, gid: 8 }), Ok(Cgroups::default()));
-            let config = sandbox.vmm_config(&answer);
-            let config = config.map(|told| told.is_some()).map_err(drop);
-            assert_eq!(config, wanted, "{mode:?} {answer:?}");
+            assert_eq!(sandbox.vmm_config().map(|config| config.required), required);
         }
     }
 

@@ -46,10 +46,6 @@ fn install_worker(world: &World, script: &str) {
         no_base: "this is the first backup".into(),
         knows_options: true,
     };
-    let older = WorkerReady {
-        knows_options: false,
-        ..ready.clone()
-    };
     let done = WorkerResult {
         job: Some(job_result()),
         ..WorkerResult::default()
@@ -57,7 +53,6 @@ fn install_worker(world: &World, script: &str) {
     let failure = |code| Event::Failure(ApiError::new(code, "the worker's reason").into());
     for (name, event) in [
         ("ready", Event::Ready(ready)),
-        ("older", Event::Ready(older)),
         ("result", Event::Result(done)),
         ("full", failure(Code::StoreFull)),
         ("broken", failure(Code::BackupInterrupted)),
@@ -233,7 +228,7 @@ pub async fn stopped_vm_backup_includes_kernel_and_runs_at_low_priority() {
     assert_eq!(files_in(&world.config.data_dir.join("backups")), 0);
 }
 
-pub async fn only_a_newer_worker_gets_warnings_and_slices_in_its_stream() {
+pub async fn the_worker_gets_warnings_and_slices_in_its_stream() {
     let world = World::new().await;
     let _agent = world.agent().await;
     let work = take_with(0, &[used_volume(&world)], |take| {
@@ -245,28 +240,15 @@ pub async fn only_a_newer_worker_gets_warnings_and_slices_in_its_stream() {
         take.warnings = vec![ApiError::new(Code::BackupDegraded, "the cluster's warning").into()];
         take.vm.as_mut().unwrap().spec.as_mut().unwrap().initrd = "lost".into();
     });
-    for (ready, is_newer) in [("ready", true), ("older", false)] {
-        install_worker(&world, &format!("cat {ready}; cat >stream; cat result"));
-        let done = result(&world, &begin(&world, ready, work.clone()))
-            .await
-            .backup
-            .unwrap();
-        assert_eq!(done.audited_slice, is_newer);
-        let mut warnings = received_warnings(&world);
-        assert_eq!(warnings.is_empty(), !is_newer);
-        warnings.extend(
-            done.backup
-                .unwrap()
-                .warnings
-                .into_iter()
-                .map(|warning| warning.message),
-        );
-        let [given, image] = &warnings[..] else {
-            panic!("{warnings:?}")
-        };
-        assert_eq!(given, "the cluster's warning");
-        assert!(image.contains("lacks image lost"), "{image}");
-    }
+    install_worker(&world, "cat ready; cat >stream; cat result");
+    let done = result(&world, &begin(&world, "1", work)).await;
+    assert!(done.backup.unwrap().audited_slice);
+    let warnings = received_warnings(&world);
+    let [given, image] = &warnings[..] else {
+        panic!("{warnings:?}")
+    };
+    assert_eq!(given, "the cluster's warning");
+    assert!(image.contains("lacks image lost"), "{image}");
 }
 
 pub async fn the_stored_desired_state_has_no_password() {

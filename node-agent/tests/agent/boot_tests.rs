@@ -5,7 +5,6 @@ use drover_proto::v1::*;
 use serde_json::{Value, json};
 
 use crate::fake_fleet::Call;
-use crate::fake_vmm::INSIDE;
 use crate::volume_tests::{volume, with_disks};
 use crate::world::{World, run};
 
@@ -100,7 +99,7 @@ pub async fn auto_boot_mode_requests_firmware_detection_and_passes_boot_order() 
 }
 
 pub async fn cd_is_passed_to_a_sandboxed_vmm_or_reported_while_missing() {
-    let world = World::caged(INSIDE).await;
+    let world = World::caged().await;
     let _agent = world.agent().await;
     let set_cd = |image: &str, revision| {
         let mut desired = run(1, None);

@@ -3,8 +3,8 @@
 use std::fs;
 use std::path::Path;
 
-use drover_node_agent::clock::boottime_ns;
 use drover_node_agent::host::process::wait_for_exit;
+use drover_node_agent::util::clock::boottime_ns;
 use drover_proto::Code;
 use drover_proto::v1::*;
 use nix::fcntl::{Flock, FlockArg};

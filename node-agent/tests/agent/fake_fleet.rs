@@ -4,7 +4,7 @@ use std::net::SocketAddr;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use drover_node_agent::grants::LeaseTerms;
+use drover_node_agent::cluster::grants::LeaseTerms;
 use drover_pki::{ClusterCa, Credentials, IdentityKind};
 use drover_proto::lineage::{FORMATION_KEY, LINEAGE_FIELD};
 use drover_proto::v1::fleet_server::{Fleet, FleetServer};
@@ -17,18 +17,6 @@ use tonic::transport::server::TcpIncoming;
 use tonic::{Request, Response, Status};
 
 use crate::PATIENCE;
-
-/// The answer to `ReportJob`.
-#[derive(Clone, Copy, Default)]
-pub enum JobAnswer {
-    /// Answer like an older controller that lacks the call.
-    #[default]
-    Unimplemented,
-    /// Answer like a controller that forwards to an older leader.
-    LeaderTooOld,
-    /// Accept the call, and answer whether the reported job is still current.
-    Current(bool),
-}
 
 /// The controller's answers.
 #[derive(Clone, Default)]
@@ -61,7 +49,8 @@ pub struct Script {
     pub commit: Option<bool>,
     /// Whether a restored VM may run; `None` answers with a "no leader" error.
     pub begin: Option<bool>,
-    pub job_answer: JobAnswer,
+    /// Answer the report of a job with "not current".
+    pub rejects_jobs: bool,
     /// Answer heartbeats with "no such host" until the host registers.
     pub unknown_host: bool,
     /// Act as a restored cluster, which asks a registering host to report its running VMs.
@@ -96,7 +85,6 @@ pub enum Call {
     Abort(AbortMigrationRequest),
     Snapshot(ReportSnapshotRequest),
     Begin(BeginRestoreRequest),
-    Volume(ReportVolumeRequest),
     Job(ReportJobRequest),
 }
 
@@ -408,17 +396,9 @@ impl Fleet for FakeFleet {
         &self,
         request: Request<ReportJobRequest>,
     ) -> Result<Response<ReportJobResponse>, Status> {
-        let answer = self.script.borrow().job_answer;
-        match answer {
-            JobAnswer::Unimplemented => Err(Status::unimplemented("as in older controllers")),
-            JobAnswer::LeaderTooOld => {
-                Err(ApiError::new(Code::ProtocolVersion, "the leader is too old").into())
-            }
-            JobAnswer::Current(current) => {
-                self.note(Call::Job(request.into_inner()))?;
-                Ok(Response::new(ReportJobResponse { current }))
-            }
-        }
+        self.note(Call::Job(request.into_inner()))?;
+        let current = !self.script.borrow().rejects_jobs;
+        Ok(Response::new(ReportJobResponse { current }))
     }
 
     async fn report_snapshot(
@@ -463,7 +443,7 @@ impl Fleet for FakeFleet {
         &self,
         _: Request<drover_proto::v1::ReleaseControllerRequest>,
     ) -> Result<Response<drover_proto::v1::ReleaseControllerResponse>, Status> {
-        Err(Status::unimplemented("as in older controllers"))
+        Err(Status::unimplemented("no test asks for it"))
     }
 
     async fn leave_host(&self, _: Request<DrainHostRequest>) -> Result<Response<Host>, Status> {
@@ -472,9 +452,8 @@ impl Fleet for FakeFleet {
 
     async fn report_volume(
         &self,
-        request: Request<ReportVolumeRequest>,
+        _: Request<ReportVolumeRequest>,
     ) -> Result<Response<ReportVolumeResponse>, Status> {
-        self.note(Call::Volume(request.into_inner()))?;
-        Ok(Response::new(ReportVolumeResponse { current: true }))
+        Err(Status::unimplemented("no test asks for it"))
     }
 }

@@ -28,10 +28,8 @@ use tonic::{Request, Response, Status, Streaming};
 
 /// Environment variable that makes the test program run as a fake VMM.
 pub const IS_VMM: &str = "DROVER_FAKE_VMM";
-/// Environment variable for sandboxed VMMs. Any value but [`INSIDE`] simulates an older build without sandboxed snapshots.
+/// Environment variable for sandboxed VMMs.
 pub const CAGE: &str = "DROVER_FAKE_CAGE";
-/// The value of [`CAGE`] for a VMM that can take snapshots in its sandbox.
-pub const INSIDE: &str = "inside";
 /// Environment variable with a file path. The VMM delays reporting its sandbox support while that file exists.
 pub const SLOW: &str = "DROVER_FAKE_SLOW";
 /// The device model that the fake VMM reports.
@@ -700,7 +698,7 @@ fn no_screen() -> Status {
 /// The version of every fake VMM.
 pub fn build() -> VmmBuild {
     VmmBuild {
-        version: "0.0.1".to_owned(),
+        version: env!("CARGO_PKG_VERSION").to_owned(),
         build: "f0".to_owned(),
     }
 }
@@ -816,9 +814,11 @@ pub fn live() {
             None => (config.cmdline == "devices").then(|| devices(&config.nics)),
         },
         pid: std::process::id(),
-        snapshot_files_handed: cage.as_deref() == Some(INSIDE),
         ..VmmInfo::default()
     };
+    if config.cmdline == "too-old" {
+        info.build.get_or_insert_default().version = "0.2.0+f381987".to_owned();
+    }
     if let Some(drive) = &config.cd_drive {
         info.devices.get_or_insert_default().cd_revision = Some(drive.revision);
     }
@@ -834,7 +834,6 @@ pub fn live() {
     });
     let streams = Arc::new(Handed::default());
     if config.cmdline == "backups" {
-        info.supports_backups = true;
         info.devices.get_or_insert_default().devices = config.disks.iter().map(disk_device).collect();
         let listener = std::os::unix::net::UnixListener::bind(folder.join(BACKUP_SOCKET)).unwrap();
         let serving = streams.clone();

@@ -145,7 +145,7 @@ pub async fn host_with_a_vm_does_not_switch_to_a_new_cluster() {
     world.fleet.forget_calls();
     let tries_again = |calls: &[Call]| calls.iter().filter_map(registered).count() >= 2;
     world.fleet.until_calls("two registrations", tries_again).await;
-    let stored = drover_node_agent::lineage::load(&world.config.data_dir);
+    let stored = drover_node_agent::cluster::lineage::load(&world.config.data_dir);
     assert_eq!(stored.lineage(), lineage(1));
 }
 
@@ -161,7 +161,7 @@ pub async fn host_drops_old_controllers_before_reporting_to_a_restored_cluster()
     let _agent = world.agent().await;
     let is_report = |call: &Call| matches!(call, Call::Runs(_)).then_some(());
     world.fleet.until("the report", is_report).await;
-    let stored = drover_node_agent::lineage::load(&world.config.data_dir);
+    let stored = drover_node_agent::cluster::lineage::load(&world.config.data_dir);
     assert_eq!(stored.lineage().restores, 5);
 }
 
@@ -405,7 +405,7 @@ pub async fn agent_does_not_start_with_another_hosts_certificate() {
         .ca
         .issue_to(&world.dir.path().join("tls"), IdentityKind::Host, "host2")
         .unwrap();
-    let error = Agent::start(world.config.clone())
+    let error = Agent::start(world.config.clone(), || Ok(Vec::new()))
         .await
         .err()
         .expect("it started");
@@ -418,7 +418,7 @@ pub async fn agent_does_not_start_with_another_hosts_certificate() {
 pub async fn an_agent_without_kvm_does_not_start() {
     let world = World::new().await;
     let no_kvm = || Err(kvm_ioctls::Error::new(libc::ENOENT));
-    let error = Agent::start_with(world.config.clone(), no_kvm)
+    let error = Agent::start(world.config.clone(), no_kvm)
         .await
         .err()
         .expect("it started");

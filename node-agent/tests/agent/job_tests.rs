@@ -1,10 +1,10 @@
-//! Tests of jobs and their reports. The tests of volumes and snapshots cover a controller that does not support jobs.
+//! Tests of jobs and their reports.
 
 use drover_proto::Code;
 use drover_proto::v1::job::Work;
 use drover_proto::v1::*;
 
-use crate::fake_fleet::{Call, JobAnswer};
+use crate::fake_fleet::Call;
 use crate::world::World;
 
 const IMAGE: &[u8] = &[7; 4096];
@@ -33,7 +33,7 @@ fn removal() -> Removal {
     }
 }
 
-fn result_of(call: &Call, id: &str) -> Option<ReportJobRequest> {
+pub fn result_of(call: &Call, id: &str) -> Option<ReportJobRequest> {
     match call {
         Call::Job(report) if report.id == id && report.update() != JobUpdate::Progress => {
             Some(report.clone())
@@ -54,10 +54,7 @@ pub async fn each_job_is_reported_as_done_or_as_failed_with_its_reason() {
         Job::from(Work::ImageImport(importing(&world, "other", 10, b"another"))),
         unknown,
     ];
-    world.fleet.say(|script| {
-        script.job_answer = JobAnswer::Current(true);
-        script.desired.jobs.clone_from(&jobs);
-    });
+    world.fleet.say(|script| script.desired.jobs.clone_from(&jobs));
     let _agent = world.agent().await;
     let expected = [
         (JobUpdate::Done, ""),
@@ -72,31 +69,13 @@ pub async fn each_job_is_reported_as_done_or_as_failed_with_its_reason() {
     }
     let content = std::fs::read(world.config.pools["default"].join("root/data-9.raw")).unwrap();
     assert!(content.starts_with(IMAGE));
-    let is_older = |call: &Call| matches!(call, Call::Volume(_) | Call::Snapshot(_));
-    assert!(!world.fleet.calls().iter().any(is_older));
 }
 
-pub async fn job_report_falls_back_to_the_legacy_call_for_an_older_leader() {
+pub async fn a_rejected_job_report_is_repeated() {
     let world = World::new().await;
     world.fleet.say(|script| {
-        script.job_answer = JobAnswer::LeaderTooOld;
+        script.rejects_jobs = true;
         script.desired.jobs = vec![Job::from(Work::Removal(removal()))];
-    });
-    let _agent = world.agent().await;
-    let older = |call: &Call| match call {
-        Call::Snapshot(report) => Some(report.clone()),
-        _ => None,
-    };
-    let report = world.fleet.until("the removal", older).await;
-    assert_eq!(report.news(), SnapshotUpdate::Removed);
-    assert_eq!(report.removal, Some(removal()));
-}
-
-pub async fn job_from_an_older_leader_is_reported_until_a_newer_leader_accepts() {
-    let world = World::new().await;
-    world.fleet.say(|script| {
-        script.job_answer = JobAnswer::Current(false);
-        script.desired.removals = vec![removal()];
     });
     let _agent = world.agent().await;
     let id = Job::from(Work::Removal(removal())).id;
@@ -112,7 +91,7 @@ pub async fn a_job_is_reported_again_to_a_restored_cluster_with_the_same_desired
         restores,
     };
     world.fleet.say(|script| {
-        (script.lineage, script.job_answer) = (Some(lineage(0)), JobAnswer::Current(true));
+        script.lineage = Some(lineage(0));
         script.desired.jobs = vec![job.clone()];
     });
     let _agent = world.agent().await;

@@ -4,7 +4,7 @@ use std::fs;
 use std::sync::Arc;
 use std::time::Duration;
 
-use drover_node_agent::clock::boottime_ns;
+use drover_node_agent::util::clock::boottime_ns;
 use drover_node_agent::{Agent, keeper};
 use drover_pki::{Credentials, IdentityKind, Incoming, Link, Room};
 use drover_proto::v1::keeper_client::KeeperClient;

@@ -8,7 +8,7 @@ use drover_proto::Code;
 use drover_proto::v1::*;
 
 use crate::fake_fleet::{Call, Script};
-use crate::fake_vmm::INSIDE;
+use crate::job_tests::result_of;
 use crate::world::{World, kill_9, run};
 
 const BYTES: u64 = 4 << 20;
@@ -57,11 +57,11 @@ fn taken(script: &mut Script) {
 
 fn removal(script: &mut Script) {
     script.desired.vms[0].snapshot = None;
-    script.desired.removals = vec![Removal {
+    script.desired.jobs = vec![Job::from(job::Work::Removal(Removal {
         pool: "default".into(),
         snapshot: "s7".into(),
         ..Removal::default()
-    }];
+    }))];
 }
 
 async fn until_news(world: &World, news: SnapshotUpdate) -> ReportSnapshotRequest {
@@ -70,6 +70,13 @@ async fn until_news(world: &World, news: SnapshotUpdate) -> ReportSnapshotReques
         _ => None,
     };
     world.fleet.until(&format!("{news:?}"), is_it).await
+}
+
+/// Waits until the only desired job is reported as done.
+async fn until_removed(world: &World) {
+    let id = world.fleet.script.borrow().desired.jobs[0].id.clone();
+    let report = world.fleet.until(&id, |call| result_of(call, &id)).await;
+    assert_eq!(report.update(), JobUpdate::Done);
 }
 
 fn is_taken(info: &VmmInfo) -> bool {
@@ -173,8 +180,7 @@ pub async fn withdrawn_snapshot_is_cancelled_and_then_removed() {
     world.fleet.say(taken);
     world.until_vmm("e1-start", "taken", is_taken).await;
     world.fleet.say(removal);
-    let removed = until_news(&world, SnapshotUpdate::Removed).await.removal.unwrap();
-    assert_eq!(removed.snapshot, "s7");
+    until_removed(&world).await;
     assert!(!folder(&world).exists());
     assert!(world.requests("e1-start").await.contains("cancel s7"));
 }
@@ -184,7 +190,7 @@ async fn caged() -> Option<World> {
     if !require(&[Capability::UserfaultfdDevice]) {
         return None;
     }
-    Some(World::caged(INSIDE).await)
+    Some(World::caged().await)
 }
 
 fn is_named(world: &World) -> bool {
@@ -256,13 +262,21 @@ pub async fn failed_manifest_rename_fails_the_snapshot() {
     );
 }
 
-pub async fn snapshot_of_an_older_sandboxed_vmm_fails_with_a_remedy() {
-    let world = World::caged("older").await;
+pub async fn a_vmm_that_is_too_old_keeps_its_lease_and_its_snapshot_fails_with_a_remedy() {
+    let world = World::new().await;
     let _agent = world.agent().await;
-    world.fleet.say(taken);
+    world.fleet.say(|script| {
+        taken(script);
+        script.desired.vms[0].spec.as_mut().unwrap().cmdline = "too-old".into();
+    });
     let reason = until_news(&world, SnapshotUpdate::Failed).await.reason.unwrap();
-    assert_eq!(reason.code, Code::SnapshotUnavailable.as_str());
-    assert!(reason.message.contains("ctl vm upgrade"), "{}", reason.message);
+    assert_eq!(reason.code, Code::ProtocolVersion.as_str());
+    assert!(
+        reason.message.contains("stop and start VM vm1"),
+        "{}",
+        reason.message
+    );
+    world.until_state("e1-start", VmmState::Running).await;
     assert_eq!(times_asked(&world).await, 0, "what it cannot do it is not asked");
     assert!(!folder(&world).exists());
 }
@@ -412,14 +426,14 @@ pub async fn content_replaced_by_a_restore_is_removed_on_request() {
     world.fleet.say(restored);
     world.fleet.say(|script| {
         script.begin = Some(true);
-        script.desired.removals = vec![Removal {
+        script.desired.jobs = vec![Job::from(job::Work::Removal(Removal {
             pool: "default".into(),
             volume: "data".into(),
             ..Removal::default()
-        }];
+        }))];
     });
     let _agent = world.agent().await;
-    until_news(&world, SnapshotUpdate::Removed).await;
+    until_removed(&world).await;
     assert!(!world.config.pools["default"].join("data/data.raw").exists());
     world.until_state("e1-start", VmmState::Running).await;
     assert_eq!(content(&world, "data-9.raw").len() as u64, BYTES);

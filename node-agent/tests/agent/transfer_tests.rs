@@ -23,7 +23,7 @@ use tonic::transport::{Endpoint, Server};
 use tonic::{Request, Response, Status};
 
 use crate::PATIENCE;
-use crate::fake_fleet::{Call, FakeFleet, JobAnswer};
+use crate::fake_fleet::{Call, FakeFleet};
 use crate::world::{World, migration, run};
 
 const TIB: u64 = 1 << 40;
@@ -64,7 +64,7 @@ async fn source(world: &World) -> Source {
         pools: [("far".to_owned(), pool.clone())].into(),
         ..world.config.clone()
     };
-    let agent = Agent::start_with(config, || Ok(Vec::new())).await.unwrap();
+    let agent = Agent::start(config, || Ok(Vec::new())).await.unwrap();
     Source { agent, fleet, pool }
 }
 
@@ -93,7 +93,6 @@ fn volume_from(addr: SocketAddr) -> Transfer {
 pub fn order(world: &World, work: Work) -> String {
     let job = Job::from(work);
     world.fleet.say(|script| {
-        script.job_answer = JobAnswer::Current(true);
         script.desired.jobs = vec![job.clone()];
     });
     job.id

@@ -2,15 +2,15 @@
 
 use std::os::unix::fs::PermissionsExt;
 
-use drover_node_agent::clock::boottime_ns;
-use drover_node_agent::grants::LeaseTerms;
+use drover_node_agent::cluster::grants::LeaseTerms;
+use drover_node_agent::util::clock::boottime_ns;
 use drover_proto::Code;
 use drover_proto::v1::*;
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 
 use crate::fake_fleet::{Call, LEASE_MS};
-use crate::fake_vmm::{CAGE, INSIDE, SLOW};
+use crate::fake_vmm::{CAGE, SLOW};
 use crate::world::{World, kill_9, lives, run, until_ended};
 
 pub fn started(script: &mut crate::fake_fleet::Script) {
@@ -76,7 +76,7 @@ pub async fn vm_waits_for_the_sandbox_probe_and_starts_sandboxed() {
     let mut world = World::new().await;
     let slow = world.dir.path().join("slow");
     std::fs::write(&slow, "").unwrap();
-    world.cage(&format!("{CAGE}={INSIDE} {SLOW}={}", slow.display()));
+    world.cage(&format!("{CAGE}=1 {SLOW}={}", slow.display()));
     let _agent = world.agent().await;
     world.fleet.say(started);
     let registered = |wanted: &'static str| {
@@ -320,7 +320,6 @@ fn kill_report(call: &Call) -> Option<(String, u64)> {
 
 pub async fn hung_vmm_is_killed_on_stop() {
     let world = World::new().await;
-    world.fleet.say(|script| script.feature_level = 3);
     let _agent = world.agent().await;
     world.fleet.say(started);
     let info = world.until_state("e1-start", VmmState::Running).await;
@@ -344,7 +343,6 @@ pub async fn a_vmm_with_tracked_disks_that_answers_its_stop_late_is_not_killed()
 
 async fn assert_not_killed(cmdline: &str) {
     let world = World::new().await;
-    world.fleet.say(|script| script.feature_level = 3);
     let _agent = world.agent().await;
     world.fleet.say(|script| {
         started(script);

@@ -8,6 +8,7 @@ use serde_json::json;
 
 use crate::fake_fleet::Call;
 use crate::fake_vmm::DEVICE_MODEL;
+use crate::job_tests::result_of;
 use crate::world::{World, run};
 
 const BYTES: u64 = 4 << 20;
@@ -171,33 +172,29 @@ pub async fn image_import_success_and_failure_are_reported() {
         importing: true,
         ..Volume::default()
     };
-    let fills = vec![volume("root", 9, &image), volume("other", 10, b"another")];
-    world.fleet.say(|script| script.desired.image_imports = fills);
+    let jobs = [volume("root", 9, &image), volume("other", 10, b"another")]
+        .map(|volume| Job::from(job::Work::ImageImport(volume)));
+    world.fleet.say(|script| script.desired.jobs = jobs.to_vec());
     let _agent = world.agent().await;
-    let news = |name: &'static str| {
-        move |call: &Call| match call {
-            Call::Volume(report) if report.volume == name && report.news() != VolumeUpdate::Progress => {
-                Some(report.clone())
-            }
-            _ => None,
-        }
-    };
-    let filled = world.fleet.until("the news of root", news("root")).await;
+    let [root, other] = jobs
+        .each_ref()
+        .map(|job| move |call: &Call| result_of(call, &job.id));
+    let filled = world.fleet.until("the news of root", root).await;
     assert_eq!(
-        (filled.host.as_str(), filled.content_id, filled.news()),
-        ("host1", 9, VolumeUpdate::Filled)
+        (filled.host.as_str(), filled.update()),
+        ("host1", JobUpdate::Done)
     );
     let pool = &world.config.pools["default"];
     let mut there = std::fs::read(pool.join("root/data-9.raw")).unwrap();
     assert!(there.split_off(image.len()).iter().all(|byte| *byte == 0));
     assert!(there == image);
-    let failed = world.fleet.until("the news of other", news("other")).await;
-    assert_eq!(failed.news(), VolumeUpdate::Failed);
+    let failed = world.fleet.until("the news of other", other).await;
+    assert_eq!(failed.update(), JobUpdate::Failed);
     assert_eq!(failed.reason.unwrap().code, Code::ImageUnusable.as_str());
     assert!(!pool.join("other").exists());
     // Each result is reported only once.
     world.fleet.until_heartbeats(5).await;
-    let reports = |calls: &[Call]| calls.iter().filter_map(news("root")).count() == 1;
+    let reports = |calls: &[Call]| calls.iter().filter_map(root).count() == 1;
     world.fleet.until_calls("one report", reports).await;
 }
 

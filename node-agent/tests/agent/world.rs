@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 
 use drover_node_agent::host::cgroup::Cgroups;
 use drover_node_agent::network::config::NetworksConfig;
-use drover_node_agent::sandbox::SandboxMode;
+use drover_node_agent::vmm::sandbox::SandboxMode;
 use drover_node_agent::{Agent, Config};
 use drover_pki::{ClusterCa, Credentials, IdentityKind};
 use drover_proto::pool_mark::{MARK_FILE, Mark};
@@ -99,10 +99,10 @@ impl World {
         }
     }
 
-    /// A world with sandboxed VMMs; `cage` is the value of [`CAGE`].
-    pub async fn caged(cage: &str) -> Self {
+    /// A world with sandboxed VMMs.
+    pub async fn caged() -> Self {
         let mut world = Self::new().await;
-        world.cage(&format!("{CAGE}={cage}"));
+        world.cage(&format!("{CAGE}=1"));
         world
     }
 
@@ -118,7 +118,7 @@ impl World {
 
     /// Starts the agent, after waiting for any previous agent to release the data folder.
     pub async fn agent(&self) -> Agent {
-        let start = || Agent::start_with(self.config.clone(), || Ok(KVM_CAPS.map(str::to_owned).to_vec()));
+        let start = || Agent::start(self.config.clone(), || Ok(KVM_CAPS.map(str::to_owned).to_vec()));
         Agent::when_free(start).await.unwrap()
     }
 

@@ -19,7 +19,7 @@ use std::time::{Duration, Instant};
 
 use drover_capabilities::{Capability, require};
 use drover_node_agent::network::{Networks, tap};
-use drover_node_agent::vmm_id::VmmId;
+use drover_node_agent::vmm::id::VmmId;
 use drover_proto::v1::{Network, NetworkKind, NetworkPeers, VmDesired, VmNic, VmSpec};
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 use serde_json::json;

@@ -12,7 +12,7 @@ use drover_capabilities::{Capability, require};
 use drover_node_agent::Config;
 use drover_node_agent::network::plan::Nic;
 use drover_node_agent::network::{Networks, tap};
-use drover_node_agent::vmm_id::VmmId;
+use drover_node_agent::vmm::id::VmmId;
 use drover_proto::v1::{Network, NetworkKind, VmDesired, VmNic, VmSpec};
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 use nix::sched::{CloneFlags, unshare};

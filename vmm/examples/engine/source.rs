@@ -151,7 +151,7 @@ fn migrate(memory: &Memory, addr: SocketAddr, request: &Request) -> Result<HoleQ
             &control,
         ),
     };
-    let outcome = source::run_with_parallel_dial(&vm, dial, &params, &control);
+    let outcome = source::run(&vm, dial, &params, &control);
     ensure!(
         matches!(outcome, Outcome::AwaitOutcome),
         "the migration failed: {outcome:?}"

@@ -127,7 +127,7 @@ fn receive_migration(memory: &Memory, request: &Request, replies: &mut dyn Write
         let admit = |auth: &StreamAuth, control: &Control| {
             listener.accept_streams(&server, |_| Ok(()), auth, control)
         };
-        target::run_with_reconnect(&vm, stream, admit, &params, &control)
+        target::run(&vm, stream, admit, &params, &control)
     });
     let receipt = received?.receipt;
     Ok(Sample {

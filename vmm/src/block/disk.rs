@@ -253,15 +253,10 @@ impl Disk {
         self.held_requests.set_frozen(frozen);
     }
 
-    /// Makes its storage keep the current content for the snapshot with this number. After `TimedOut` the storage may still
-    /// take the snapshot, with a later content.
-    pub fn take_snapshot(&self, number: u64) -> io::Result<()> {
-        self.backend.take_snapshot(number, false)
-    }
-
-    /// Like [`Self::take_snapshot`], but replaces what an earlier attempt left under this number.
-    pub fn retake_snapshot(&self, number: u64) -> io::Result<()> {
-        self.backend.take_snapshot(number, true)
+    /// Makes its storage keep the current content for the snapshot with this number, in place of an earlier attempt's if
+    /// `replaces` is set. After `TimedOut` the storage may still take the snapshot, with a later content.
+    pub fn take_snapshot(&self, number: u64, replaces: bool) -> io::Result<()> {
+        self.backend.take_snapshot(number, replaces)
     }
 
     /// Whether it is a served disk without a connection, or with an unanswered request that began by `time`. Does not block.

@@ -32,7 +32,7 @@ use acpi_tables::aml::{
     Package, PackageBuilder, Path, ResourceTemplate, Scope, Store,
 };
 use acpi_tables::{Aml, AmlSink};
-use drover_vmm_config::{DEVICE_MODEL_FIRST, DEVICE_MODEL_GUESTS};
+use drover_vmm_config::DEVICE_MODEL_GUESTS;
 
 use super::ACPI;
 use crate::devices::acpi::{
@@ -384,13 +384,8 @@ pub(super) struct Tables {
     pub(super) pointing: [Range<usize>; 2],
 }
 
-/// The tables of the first device model for a guest without firmware and with `vcpus` CPUs, to be loaded at [`ACPI`].
-pub fn build(vcpus: u32) -> Vec<u8> {
-    build_for(vcpus, None, DEVICE_MODEL_FIRST)
-}
-
-/// [`build`] for any device model. A maximum of vCPUs needs model 12.
-pub fn build_for(vcpus: u32, max_vcpus: Option<u32>, device_model: u32) -> Vec<u8> {
+/// The tables for a guest without firmware, to be loaded at [`ACPI`]. A maximum of vCPUs needs device model 12.
+pub fn build(vcpus: u32, max_vcpus: Option<u32>, device_model: u32) -> Vec<u8> {
     let board = Board {
         has_chipset: false,
         pci_window: PCI_MMIO,
@@ -468,7 +463,7 @@ mod tests {
     #[test]
     fn every_table_is_reachable_from_the_rsdp_with_a_valid_checksum() {
         for (vcpus, max_vcpus) in [(1, None), (2, None), (128, None), (1, Some(128))] {
-            let bytes = build_for(vcpus, max_vcpus, DEVICE_MODEL_GUESTS);
+            let bytes = build(vcpus, max_vcpus, DEVICE_MODEL_GUESTS);
             assert!(ACPI + (bytes.len() as u64) < generation::GPA);
             assert_eq!((sum(&bytes[..20]), sum(&bytes[..36])), (0, 0));
             let xsdt = table_at(&bytes, word(&bytes, 24));
@@ -488,8 +483,8 @@ mod tests {
 
     #[test]
     fn pins_crash_devices_and_the_generation_id_come_with_device_model_12() {
-        let (old, new) = (build_for(2, None, 11), build_for(2, None, 12));
-        assert_eq!(old, build(2));
+        let (old, new) = (build(2, None, 11), build(2, None, 12));
+        assert_eq!(old, build(2, None, drover_vmm_config::DEVICE_MODEL_FIRST));
         for name in ["_PRT", "QEMU0001", "VM_Gen_Counter", "_E02", "WDAT", "ACPI0007"] {
             let has = |bytes: &[u8]| bytes.windows(name.len()).any(|at| at == name.as_bytes());
             assert_eq!((has(&old), has(&new)), (false, true), "{name}");

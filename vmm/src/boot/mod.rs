@@ -280,7 +280,7 @@ pub fn load(memory: &Memory, bootable: &Bootable, vcpus: u32) -> Result<Entry, A
 
 /// Replaces the ACPI tables that [`load`] has written, those of the first device model, with those of the VM of `config`.
 pub fn describe_device_model(memory: &Memory, config: &Config) -> Result<(), ApiError> {
-    let tables = acpi::build_for(config.vcpus, config.max_vcpus, config.offered_device_model());
+    let tables = acpi::build(config.vcpus, config.max_vcpus, config.offered_device_model());
     put(memory, ACPI, &tables)
 }
 
@@ -322,7 +322,11 @@ fn write_boot_info(memory: &Memory, kernel: &Kernel, info: &BootInfo, vcpus: u32
     put(memory, CMDLINE, info.cmdline.as_bytes())?;
     put(memory, CMDLINE + info.cmdline.len() as u64, &[0])?;
     put(memory, MP_TABLE, &mptable::build(vcpus))?;
-    put(memory, ACPI, &acpi::build(vcpus))?;
+    put(
+        memory,
+        ACPI,
+        &acpi::build(vcpus, None, drover_vmm_config::DEVICE_MODEL_FIRST),
+    )?;
     let entry = match *kernel {
         Kernel::Elf(ref elf) => match elf.pvh_entry {
             Some(entry) => Entry::Pvh { entry },

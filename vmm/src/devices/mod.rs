@@ -46,10 +46,6 @@ use self::serial::SerialPort;
 use crate::memory::{FIRMWARE, Memory, reclaim};
 use crate::run::guest_end::GuestEnd;
 
-// Released paths: see `compat.rs`.
-#[doc(hidden)]
-pub use crate::run::gate;
-
 const PM1_LAST: u16 = acpi::PM1A_EVENT + acpi::PM1A_EVENT_BYTES as u16 - 1;
 const GPE0_LAST: u16 = acpi::GPE0 + acpi::GPE0_BYTES as u16 - 1;
 const SLOT_REGISTERS_LAST: u16 = acpi::SLOT_REGISTERS + acpi::SLOT_REGISTER_BYTES as u16 - 1;

@@ -95,7 +95,7 @@ pub fn make(machine: &Machine, request: &ForecastRequest) -> Result<Forecast, Ap
     };
     let intent = Intent::from_options(&options);
     let round_trip = Duration::from_micros(request.round_trip_us);
-    let mut forecast = forecast::forecast_with_round_trip(&input, &intent, round_trip);
+    let mut forecast = forecast::forecast(&input, &intent, round_trip);
     let disks = disks_in(vm, &request.disk_slots)?;
     forecast.disk_bytes = disks.iter().map(|(_, disk)| disk.data_bytes()).sum();
     let disk_time = bandwidth::time(forecast.disk_bytes, forecast.bandwidth_bytes_per_s);

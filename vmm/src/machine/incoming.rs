@@ -240,8 +240,7 @@ fn receive(
             uffd,
             disks,
         };
-        let received =
-            target::run_with_reconnect(&vm, accept()?, admit, &params(machine, incoming), control)?;
+        let received = target::run(&vm, accept()?, admit, &params(machine, incoming), control)?;
         Ok(disks.add_to(received))
     })?;
     if received.receipt.post_copy.is_some() {
@@ -289,7 +288,7 @@ fn receive_local(
             uffd: Err(post_copy::unavailable()),
             disks,
         };
-        let none = |_: &StreamAuth| {
+        let none = |_: &StreamAuth, _: &Control| {
             Err(ApiError::new(
                 Code::Internal,
                 "a VMM upgrade cannot use page streams",

@@ -152,7 +152,7 @@ impl SourceVm for Source<'_> {
         self.machine.built().memory().is_allocated(first, count)
     }
 
-    /// The control channel and moving disks have taken their sockets by now. An older agent passes 17 in all.
+    /// The control channel and moving disks have taken their sockets by now.
     fn streams_max(&self) -> u32 {
         let sockets = sandbox::passed_fds().map(|passed| passed.count(Kind::Tcp, self.migration));
         sockets
@@ -341,7 +341,7 @@ fn send<S: Stream>(
         if params.local {
             source.flush_before_local_pause();
         }
-        source::run_with_parallel_dial(&source, &dial, &params, control)
+        source::run(&source, &dial, &params, control)
     };
     if request.disk_slots.is_empty() {
         return migrate(None);

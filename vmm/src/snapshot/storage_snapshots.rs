@@ -47,11 +47,7 @@ impl<'a> FrozenDisks<'a> {
                 };
                 let take = move || {
                     drover_failpoints::pause_point("snapshot.disk_frozen");
-                    let taken = match is_retake {
-                        true => disk.retake_snapshot(*number),
-                        false => disk.take_snapshot(*number),
-                    };
-                    taken.unwrap_or_else(fail);
+                    disk.take_snapshot(*number, is_retake).unwrap_or_else(fail);
                 };
                 let thread = std::thread::Builder::new().name("snap-disk".to_owned());
                 thread.spawn_scoped(scope, take).map_or_else(fail, drop);

@@ -32,7 +32,6 @@ mod full_storage;
 mod guest_drivers;
 mod lease_end;
 mod lost_flush;
-mod released_paths;
 mod virtio;
 mod virtio_balloon;
 mod virtio_cd;

@@ -14,7 +14,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result, bail, ensure};
 use drover_node_agent::network::Networks;
 use drover_node_agent::network::conntrack::limits;
-use drover_node_agent::vmm_id::VmmId;
+use drover_node_agent::vmm::id::VmmId;
 use drover_proto::v1::{
     FirewallRule, FirewallRules, Network, NetworkKind, PortForward, VmDesired, VmFirewall, VmNic, VmSpec,
 };

@@ -4,7 +4,7 @@ use std::net::Ipv4Addr;
 
 use anyhow::{Result, ensure};
 use drover_node_agent::network::Networks;
-use drover_node_agent::vmm_id::VmmId;
+use drover_node_agent::vmm::id::VmmId;
 use drover_proto::v1::{
     FirewallRule, FirewallRules, Network, NetworkPeers, VmDesired, VmFirewall, VmNic, VmSpec,
 };

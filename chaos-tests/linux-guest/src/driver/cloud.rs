@@ -4,7 +4,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, anyhow, bail};
 use drover_linux_guest::report::{CloudFacts, Report};
-use drover_node_agent::host::seed::{self, SEED_FILE, SEED_SERIAL, SEED_SLOT};
+use drover_node_agent::vmm::seed::{self, SEED_FILE, SEED_SERIAL, SEED_SLOT};
 use drover_pki::ClusterCa;
 use drover_proto::v1::command::Kind;
 use drover_proto::v1::{

@@ -9,7 +9,7 @@ use std::process::{Command, ExitStatus};
 use anyhow::{Context, Error, Result};
 use drover_linux_guest::report::Report;
 use drover_node_agent::host::cgroup::Cgroups;
-use drover_node_agent::vmm_id::VmmId;
+use drover_node_agent::vmm::id::VmmId;
 
 const MOUNT: &str = "/sys/fs/cgroup";
 /// The group of a guest without memory allows the VMM's own 256 MiB.

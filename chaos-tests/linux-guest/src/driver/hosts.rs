@@ -9,8 +9,7 @@ use std::sync::{Arc, mpsc};
 use anyhow::{Context, Result, ensure};
 use drover_linux_guest::report::VMM_USER;
 use drover_node_agent::host::cgroup::Cgroups;
-use drover_node_agent::inventory::installed::Answer;
-use drover_node_agent::sandbox::{Ids, Sandbox, SandboxMode};
+use drover_node_agent::vmm::sandbox::{Ids, Sandbox, SandboxMode};
 use drover_pki::{ClusterCa, TlsFiles};
 use nix::sched::{CloneFlags, unshare};
 use tokio::runtime::{Builder, Handle, Runtime};
@@ -31,8 +30,6 @@ pub struct Host {
     pub tls: TlsFiles,
     /// What its VMMs are caged with.
     pub sandbox: Arc<Sandbox>,
-    /// What the installed VMM said that it can have.
-    pub answer: Answer,
     tasks: Handle,
 }
 
@@ -44,7 +41,7 @@ fn step_apart() -> Result<Runtime> {
 }
 
 impl Host {
-    fn new(name: &'static str, ca: &ClusterCa, (sandbox, answer): (Arc<Sandbox>, Answer)) -> Result<Self> {
+    fn new(name: &'static str, ca: &ClusterCa, sandbox: Arc<Sandbox>) -> Result<Self> {
         let (sender, begun) = mpsc::channel::<Result<Handle>>();
         let live = move || match step_apart() {
             Ok(runtime) => {
@@ -61,7 +58,6 @@ impl Host {
             name,
             tls: identity(ca, name)?,
             sandbox,
-            answer,
             tasks: tasks.with_context(|| format!("making {name}"))?,
         })
     }
@@ -77,7 +73,7 @@ impl Host {
 }
 
 /// Asks the installed VMM what it can have here, as agents do when they start.
-fn sandbox() -> Result<(Arc<Sandbox>, Answer)> {
+fn sandbox() -> Result<Arc<Sandbox>> {
     let user = Ids {
         uid: VMM_USER,
         gid: VMM_USER,
@@ -93,7 +89,7 @@ fn sandbox() -> Result<(Arc<Sandbox>, Answer)> {
         String::from_utf8_lossy(&answer.stderr)
     );
     println!("the VMMs' sandbox: {said}");
-    Ok((Arc::new(sandbox), Answer::Reported(said)))
+    Ok(Arc::new(sandbox))
 }
 
 /// Makes both hosts. No network joins them yet.

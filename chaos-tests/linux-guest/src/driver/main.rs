@@ -22,8 +22,8 @@ use anyhow::{Context, Result, bail, ensure};
 use drover_emulated_host::inside::{SERVE, serve};
 use drover_linux_guest::host::CLOUD;
 use drover_linux_guest::report::{NETWORK_CONFIG, Report};
-use drover_node_agent::host::seed::{self, SEED_FILE, SEED_SERIAL, SEED_SLOT};
-use drover_node_agent::sandbox;
+use drover_node_agent::vmm::sandbox;
+use drover_node_agent::vmm::seed::{self, SEED_FILE, SEED_SERIAL, SEED_SLOT};
 use drover_pki::{ClusterCa, IdentityKind, TlsFiles};
 use drover_proto::v1::{
     AttachDiskRequest, AttachNicRequest, CloudSeed, DetachDiskRequest, DetachNicRequest, MigrationOptions,

@@ -4,8 +4,8 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result, bail};
 use drover_linux_guest::report::Report;
-use drover_node_agent::host::snapshots;
-use drover_node_agent::sandbox;
+use drover_node_agent::storage::snapshots;
+use drover_node_agent::vmm::sandbox;
 use drover_proto::v1::{SnapshotDisk, SnapshotStage, TakeSnapshotRequest, VmmInfo, VmmState};
 use serde_json::json;
 

@@ -7,7 +7,7 @@ use anyhow::{Context, Result, bail};
 use drover_linux_guest::report::Report;
 use drover_node_agent::host::cgroup::CgroupFiles;
 use drover_node_agent::host::process;
-use drover_node_agent::sandbox;
+use drover_node_agent::vmm::sandbox;
 use drover_proto::v1::vmm_client::VmmClient;
 use drover_proto::v1::{
     GrantRequest, OutcomeRequest, StartOutgoingRequest, VmmInfo, VmmState, WatchInfoRequest,
@@ -47,7 +47,7 @@ impl Vmm {
     /// Starts a VMM on `host`, in `folder`, waits until it answers, and says what its sandbox is.
     pub async fn start(host: &Host, folder: &Path, config: &serde_json::Value) -> Result<Self> {
         let mut config = config.clone();
-        if let Some(sandbox) = host.sandbox.vmm_config(&host.answer)? {
+        if let Some(sandbox) = host.sandbox.vmm_config() {
             config["sandbox"] = serde_json::to_value(sandbox)?;
         }
         let path = folder.join("config.json");

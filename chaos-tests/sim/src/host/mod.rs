@@ -21,13 +21,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use drover_node_agent::agent::DataFolder;
-use drover_node_agent::controllers::Controllers;
+use drover_node_agent::cluster::controllers::Controllers;
+use drover_node_agent::host::machine::{Hardware, Machine};
 use drover_node_agent::host::store::StoreError;
 use drover_node_agent::keeper::Keepers;
-use drover_node_agent::machine::{Hardware, Machine};
 use drover_node_agent::network::Networks;
 use drover_node_agent::network::config::{BridgeConfig, NetworksConfig};
-use drover_node_agent::sandbox::SandboxMode;
+use drover_node_agent::vmm::sandbox::SandboxMode;
 use drover_node_agent::{Agent, AgentError, Config, leave_through};
 use drover_pki::Credentials;
 use drover_proto::pool_mark::local_pool_name;

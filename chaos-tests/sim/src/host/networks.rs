@@ -5,7 +5,7 @@ use std::io;
 use std::net::IpAddr;
 use std::sync::Mutex;
 
-use drover_node_agent::machine::Inspector;
+use drover_node_agent::checks::Inspector;
 use drover_node_agent::network::plan::Nic;
 use drover_node_agent::network::support::NetworkSupport;
 use drover_node_agent::network::{DesiredNetworks, NetworkDevices};

@@ -4,8 +4,8 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, OnceLock};
 
-use drover_node_agent::machine::{Descriptors, Exit, Installed, Processes};
-use drover_node_agent::vmm_handle::VmmHandle;
+use drover_node_agent::vmm::handle::VmmHandle;
+use drover_node_agent::vmm::processes::{Descriptors, Exit, Installed, Processes};
 use drover_pki::{Link, PendingAnswer, Transport};
 use drover_proto::dedicated_connection::DedicatedConnection;
 use drover_proto::nbd::Export;
@@ -141,10 +141,6 @@ impl Processes for Vmms {
             folder: folder.to_owned(),
             link: OnceLock::new(),
         }))
-    }
-
-    fn is_sandboxed(&self, _: &VmmHandle) -> bool {
-        false
     }
 
     async fn pass(&self, _: &Path, _: Descriptors<'_>) -> Result<(), ApiError> {

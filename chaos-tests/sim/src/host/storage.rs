@@ -10,19 +10,20 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use drover_node_agent::Config;
-use drover_node_agent::host::content::Content;
-use drover_node_agent::host::convert::confined::Confinement;
-use drover_node_agent::host::pools::PoolMonitor;
-use drover_node_agent::host::volumes::{self, Files};
-use drover_node_agent::inventory::digests::Digests;
-use drover_node_agent::inventory::firmware;
-use drover_node_agent::inventory::images::Images;
-use drover_node_agent::machine::{LinuxStorage, MayContinue, Storage};
+use drover_node_agent::host::firmware;
+use drover_node_agent::images::convert::confined::Confinement;
+use drover_node_agent::images::digests::Digests;
+use drover_node_agent::images::folder::Images;
+use drover_node_agent::storage::content::Content;
+use drover_node_agent::storage::linux::LinuxStorage;
 use drover_node_agent::storage::partial::Partial;
 use drover_node_agent::storage::parts::Part;
+use drover_node_agent::storage::pools::PoolMonitor;
+use drover_node_agent::storage::volumes::{self, Files};
+use drover_node_agent::storage::{MayContinue, Storage};
 use drover_node_agent::storage::{Observer, sizes};
 use drover_node_agent::vmm::handle::VmmHandle;
-use drover_node_agent::vmm_id::VmmId;
+use drover_node_agent::vmm::id::VmmId;
 use drover_proto::v1::{
     BackupJob, BackupJobResult, CallCephRequest, CallCephResponse, CephAction, CephPool, HostSpec, Image,
     ImportImageRequest, PoolStatus, PoolVolume, PrepareAdoptionRequest, Removal, Snapshot, SnapshotCopy,

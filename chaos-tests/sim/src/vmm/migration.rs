@@ -8,7 +8,7 @@ use std::time::Instant;
 
 use drover_migration::convergence::{Costs, Flush};
 use drover_migration::target::Received;
-use drover_node_agent::vmm_id::migration_number;
+use drover_node_agent::vmm::id::migration_number;
 use drover_proto::v1::{MigrationPhase, OutcomeRequest, Progress, VmmMigration};
 use drover_proto::{ApiError, Code};
 use tokio::sync::watch;

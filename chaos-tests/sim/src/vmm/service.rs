@@ -275,7 +275,7 @@ impl Vmm for Service {
             let input = self.0.change(|core| forecast_input(core, &request))?;
             let intent = Intent::from_options(&request.options.unwrap_or_default());
             let round_trip = Duration::from_micros(request.round_trip_us);
-            Ok(forecast::forecast_with_round_trip(&input, &intent, round_trip))
+            Ok(forecast::forecast(&input, &intent, round_trip))
         })
         .await
     }

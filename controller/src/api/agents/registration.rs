@@ -115,6 +115,7 @@ pub(crate) async fn register_host(
         cluster_id: call.api.cluster.clone(),
         lineage: Some(lineage),
         feature_level: level,
+        supported_feature_level: drover_state::levels::FEATURE_LEVEL,
         terms,
         ..RegisterHostResponse::default()
     })

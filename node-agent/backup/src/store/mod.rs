@@ -66,14 +66,7 @@ pub(crate) fn check_object_lock(
 }
 
 /// Extends Object Lock on `folder` and the key check to at least `object_lock_days` from now. Does nothing for 0 days.
-///
-/// # Errors
-/// Any [`Store`] error, and `store_unsuitable` if the bucket has no Object Lock.
-pub fn extend_object_lock(access: &StoreAccess, folder: &str) -> Result<(), ApiError> {
-    renew_object_lock(access, folder, 0).map(drop)
-}
-
-/// Like [`extend_object_lock`], but skips the files that the renewal at `renewed_ms` has locked for long enough.
+/// Skips the files that the renewal at `renewed_ms` has locked for long enough.
 /// Returns the next `renewed_ms`, in Unix milliseconds. 0 stands for no renewal.
 ///
 /// # Errors

@@ -102,7 +102,7 @@ fn object_locks_are_set_and_never_shortened() {
     assert!((47..=72).contains(&hours()));
     for days in [10, 1] {
         access.store.get_or_insert_default().object_lock_days = days;
-        store::extend_object_lock(&access, "vms/one").unwrap();
+        store::renew_object_lock(&access, "vms/one", 0).unwrap();
         assert!((239..=312).contains(&hours()));
     }
     assert_eq!(locked_hours(&server, &format!("{REPOSITORY}/locks/{lock}")), None);
@@ -120,7 +120,7 @@ fn deleted_and_overwritten_backups_are_recovered() {
     );
     let backup = back_up(&vm, 0).unwrap();
     let repository = format!("{}/1", vm.repository.folder);
-    store::extend_object_lock(&access, &vm.repository.folder).unwrap();
+    store::renew_object_lock(&access, &vm.repository.folder, 0).unwrap();
     store.delete(&repository, FileKind::Config, "").unwrap();
     store
         .put(&repository, FileKind::Config, "", b"junk".to_vec())
@@ -233,7 +233,7 @@ fn renewal_touches_no_backup_while_object_lock_is_unproven() {
     let mut access = access(&format!("s3:http://{server}/vms"));
     access.store.get_or_insert_default().object_lock_days = 30;
     assert_fails(
-        store::extend_object_lock(&access, "vms/one"),
+        store::renew_object_lock(&access, "vms/one", 0),
         Code::StoreUnsuitable,
         "no versions",
     );

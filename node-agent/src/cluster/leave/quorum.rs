@@ -59,19 +59,12 @@ pub(super) async fn hold_controller(
     }
 }
 
-/// Retries `ReleaseController` until a leader answers. Older controllers lack the call, which counts as a release.
+/// Retries `ReleaseController` until a leader answers.
 async fn ask(controllers: &Controllers, request: &ReleaseControllerRequest) -> ReleaseControllerResponse {
     loop {
         let asked = controllers.call("release", REPORT_TIMEOUT, |mut client| {
             let request = request.clone();
-            async move {
-                match client.release_controller(request).await {
-                    Err(status) if status.code() == tonic::Code::Unimplemented => {
-                        Ok(ReleaseControllerResponse::default())
-                    }
-                    answer => Ok(answer?.into_inner()),
-                }
-            }
+            async move { Ok(client.release_controller(request).await?.into_inner()) }
         });
         match asked.await {
             Ok(answer) => return answer,

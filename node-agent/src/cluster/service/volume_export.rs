@@ -9,8 +9,8 @@ use futures_util::stream::try_unfold;
 use tokio_stream::Stream;
 use tonic::Status;
 
+use crate::host::background::blocking;
 use crate::storage::Storage;
-use crate::storage::linux::blocking;
 use crate::storage::pools::explained;
 use crate::storage::qcow2_export::Qcow2Export;
 use crate::util::pause::pause_point;

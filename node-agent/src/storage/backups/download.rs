@@ -67,11 +67,7 @@ pub(super) async fn download(
                 }
             }
         };
-        outcome = match run_worker(run, &request, served, transfer).await {
-            // An older worker cannot resume. The earlier error leads to another attempt.
-            Err(fault) if restarts > 0 && fault.code == Code::BackupUnsupported => break,
-            ended => ended,
-        };
+        outcome = run_worker(run, &request, served, transfer).await;
         let Err(fault) = &outcome else { break };
         // The list of the ranges that a worker has left out is lost with it.
         let can_resume = fault.code == Code::BackupInterrupted && !request.allow_damage;

@@ -8,9 +8,8 @@ use std::time::Duration;
 
 use drover_proto::space::Space;
 use drover_proto::v1::{
-    BackupConsistency, BeginBackupRequest, CancelBackupRequest, FreezePolicy, GetGuestInfoRequest,
-    GuestAgentState, SnapshotStage, TakeBackup, VmDisk, VmmBackup, VmmDeviceState, VmmInfo, Volume,
-    WorkerReady,
+    BackupConsistency, BeginBackupRequest, CancelBackupRequest, SnapshotStage, TakeBackup, VmDisk, VmmBackup,
+    VmmDeviceState, VmmInfo, Volume, WorkerReady,
 };
 use drover_proto::{ApiError, Code};
 use nix::sys::statfs::{TMPFS_MAGIC, fstatfs};
@@ -49,10 +48,7 @@ pub(super) async fn send_disks(
     let vmm = vmm.ok_or_else(|| interrupted("the VM has stopped, or has left this host"))?;
     let info = timeout(FIRST_INFO_TIMEOUT, wait_for_info(&vmm, |_| true)).await;
     let info = info.map_err(|_| interrupted("the VM's VMM does not answer"))?;
-    if !info.supports_backups {
-        let message = "the VM's VMM is too old for backups; upgrade it with ctl vm upgrade";
-        return Err(ApiError::new(Code::BackupUnsupported, message));
-    }
+    vmm.check_version()?;
     check_disks(&info, disks, order)?;
     let (scratch, scratch_bytes, folder) = scratch_file(run, &order.volumes).await?;
     let socket = stream.descriptor().map_err(broken)?;
@@ -67,7 +63,7 @@ pub(super) async fn send_disks(
         freeze: order.freeze,
         audit: order.audit,
         scratch_bytes,
-        audit_slice: slice_of(order, ready),
+        audit_slice: slice_of(order),
     };
     let _cancel = CancelOnDrop {
         vmm: &vmm,
@@ -87,28 +83,8 @@ pub(super) async fn send_disks(
             false => BackupConsistency::CrashConsistent,
         },
         audited_slice: backup.audits_slice,
-        freeze_failure: freeze_failure(&vmm, order, backup).await,
+        freeze_failure: backup.freeze_failure.map(|reason| reason.message),
     })
-}
-
-/// Why the guest was not frozen although it has an agent. An older VMM only logs the cause.
-async fn freeze_failure(vmm: &VmmHandle, order: &TakeBackup, backup: VmmBackup) -> Option<String> {
-    if backup.quiesced || order.freeze() == FreezePolicy::Never {
-        return None;
-    }
-    if let Some(reason) = backup.freeze_failure {
-        return Some(reason.message);
-    }
-    let request = GetGuestInfoRequest {
-        vm: vmm.id.vm.clone(),
-        epoch: vmm.id.epoch,
-    };
-    let guest = call_vmm(vmm.client.clone().get_guest_info(request)).await.ok()?;
-    let has_agent = matches!(
-        guest.state(),
-        GuestAgentState::Connected | GuestAgentState::Frozen
-    );
-    has_agent.then(|| "the guest agent was not ready, or has failed".to_owned())
 }
 
 /// Fails unless the VMM has exactly the job's disks. A disk is smaller than its volume until it has grown. The job leaves out

@@ -7,7 +7,7 @@ use drover_backup_protocol::block_bytes;
 use drover_backup_protocol::stream::{DiskHeader, Frame};
 use drover_backup_protocol::tracking::ChangedBlocks;
 use drover_migration::zero::is_zero;
-use drover_proto::v1::{AuditSlice, BackupConsistency, TakeBackup, WorkerReady};
+use drover_proto::v1::{AuditSlice, BackupConsistency, TakeBackup};
 use drover_proto::{ApiError, Code};
 
 use super::session::broken;
@@ -26,9 +26,9 @@ pub(super) struct Sent {
     pub(super) freeze_failure: Option<String>,
 }
 
-/// The slice to audit. An older worker would reject its stream.
-pub(super) fn slice_of(order: &TakeBackup, ready: &WorkerReady) -> Option<AuditSlice> {
-    order.audit_slice.filter(|_| ready.knows_options && !order.audit)
+/// The slice to audit, unless the whole disks are audited.
+pub(super) fn slice_of(order: &TakeBackup) -> Option<AuditSlice> {
+    order.audit_slice.filter(|_| !order.audit)
 }
 
 /// A disk or an image that has no writer.

@@ -23,7 +23,7 @@ pub(super) async fn send_disks(
     ready: &WorkerReady,
     stream: &Stream,
 ) -> Result<Sent, ApiError> {
-    let slice = slice_of(order, ready);
+    let slice = slice_of(order);
     let mut versions = Vec::new();
     for &(disk, volume) in disks {
         versions.push(version(run, disk, volume).await?);

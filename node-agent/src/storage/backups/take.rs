@@ -8,7 +8,6 @@ use std::sync::Arc;
 use drover_backup_protocol::stream::{DiskHeader, Extent, Frame, write_warning};
 use drover_backup_protocol::worker::Step;
 use drover_backup_protocol::{INITRD_SLOT, KERNEL_SLOT};
-use drover_proto::backups::WARNINGS_MAX;
 use drover_proto::v1::{
     BackupConsistency, BackupDisk, BackupJobResult, TakeBackup, VmDisk, VmSpec, Volume, WorkerBackup,
     worker_request,
@@ -65,6 +64,10 @@ pub(super) async fn take(
         Step::Ready(ready) => ready,
         Step::Done(result) => return Ok(result.job.unwrap_or_default()),
     };
+    if !ready.knows_options {
+        let message = "drover-backup is too old; install the package of the agent's version";
+        return Err(ApiError::new(Code::BackupUnsupported, message));
+    }
     let (stream, mut audited_slice) = (session.stream(), false);
     let sending = async {
         pause_point("agent.before_backup_disks").await;
@@ -75,12 +78,8 @@ pub(super) async fn take(
         pause_point("agent.after_backup_disks").await;
         audited_slice = sent.audited_slice;
         warnings.extend(sent.freeze_failure.as_deref().map(not_frozen));
-        let stored = match ready.knows_options {
-            true => std::mem::take(&mut warnings),
-            false => Vec::new(),
-        };
         let output = stream.clone();
-        blocking(move || send_rest(images, &stored, sent.consistency, output)).await
+        blocking(move || send_rest(images, &warnings, sent.consistency, output)).await
     };
     // A backup writes nothing on this host, so it need not wait for a thread that hangs in storage.
     let transfer = async {
@@ -92,14 +91,6 @@ pub(super) async fn take(
     };
     let mut result = session.finish(transfer).await?;
     result.audited_slice = audited_slice;
-    // An older worker cannot store warnings, but the cluster still gets them.
-    if let Some(backup) = &mut result.backup {
-        for text in warnings.into_iter().take(WARNINGS_MAX) {
-            backup
-                .warnings
-                .push(ApiError::new(Code::BackupDegraded, text).into());
-        }
-    }
     Ok(result)
 }
 

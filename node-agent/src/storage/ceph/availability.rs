@@ -6,7 +6,7 @@
 //! ```
 //!
 //! A successful check offers the pool again. A host cannot tell a stalled Ceph from its own broken link, so the leader says
-//! whether the other hosts wait too. An older leader never says so.
+//! whether the other hosts wait too.
 
 use std::time::Duration;
 

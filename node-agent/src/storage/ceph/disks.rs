@@ -60,7 +60,7 @@ pub fn serve(order: &str) -> io::Result<()> {
     });
     let unpin = || pool.as_ref().map_or(Ok(()), |pool| pool.unpin(&image));
     let index_prefix = pool.as_ref().map(|pool| pool.index(""));
-    drover_rbd::serve_with_indexes(
+    drover_rbd::serve(
         &stream,
         (&settings, &layout),
         &image,

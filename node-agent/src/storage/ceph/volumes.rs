@@ -108,16 +108,16 @@ impl CephPool {
     }
 
     pub(super) fn connect(&self) -> io::Result<Pool> {
-        Pool::connect_in(&self.settings, &self.layout, Some(REQUEST_TIMEOUT))
+        Pool::connect(&self.settings, &self.layout, Some(REQUEST_TIMEOUT))
     }
 
     /// A connection whose requests have no time limit, so that a copy continues after a stall instead of starting again.
     pub(super) fn connect_for_copy(&self) -> io::Result<Pool> {
-        Pool::connect_in(&self.settings, &self.layout, Some(Duration::ZERO))
+        Pool::connect(&self.settings, &self.layout, Some(Duration::ZERO))
     }
 
     pub(super) fn connect_for_upload(&self) -> io::Result<Pool> {
-        Pool::connect_in(&self.settings, &self.layout, Some(UPLOAD_REQUEST_TIMEOUT))
+        Pool::connect(&self.settings, &self.layout, Some(UPLOAD_REQUEST_TIMEOUT))
     }
 
     /// Size and free space, once an OSD has answered; both 0 if they are unknown.

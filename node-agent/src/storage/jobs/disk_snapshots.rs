@@ -8,7 +8,7 @@ use drover_proto::v1::{DiskRestore, Job, Snapshot, Transfer, Volume, VolumeConte
 use drover_proto::{ApiError, Code};
 use tokio::task::spawn_blocking;
 
-use crate::storage::linux::blocking;
+use crate::host::background::blocking;
 use crate::storage::parts::Part;
 use crate::storage::volumes::not_desired;
 use crate::storage::{MayContinue, Storage};

@@ -21,7 +21,6 @@ use super::disk_snapshots::stored_bytes;
 use super::kinds::{Failure, file_bytes, perform, pools_of};
 use super::{PROGRESS_INTERVAL, PROGRESS_TIMEOUT, backups, with_progress};
 use crate::cluster::controllers::REPORT_TIMEOUT;
-use crate::cluster::older_controllers::report_again;
 use crate::context::Context;
 use crate::storage::stalls;
 use crate::storage::volumes::not_desired;
@@ -70,7 +69,7 @@ pub(crate) async fn run(context: &Context, job: &Job) -> Result<(), ApiError> {
         return Ok(());
     }
     // Retry a rejected report: the job may be withdrawn and reassigned between two watches, which this host would not notice.
-    while !report(context, job, result.clone(), REPORT_TIMEOUT).await? && is_desired(context, job) {
+    while !report(context, result.clone(), REPORT_TIMEOUT).await? && is_desired(context, job) {
         sleep(PROGRESS_INTERVAL).await;
     }
     Ok(())
@@ -79,7 +78,7 @@ pub(crate) async fn run(context: &Context, job: &Job) -> Result<(), ApiError> {
 /// Retries the report, then waits for the job to be withdrawn. Rerunning the job instead could freeze a guest, verify
 /// for hours, or start a worker that gets killed and leaves its repository lock behind.
 async fn report_backup(context: &Context, job: &Job, result: &ReportJobRequest) {
-    while report(context, job, result.clone(), REPORT_TIMEOUT).await != Ok(true) && is_desired(context, job) {
+    while report(context, result.clone(), REPORT_TIMEOUT).await != Ok(true) && is_desired(context, job) {
         sleep(PROGRESS_INTERVAL).await;
     }
     // If the job is not withdrawn in time, it runs again.
@@ -154,7 +153,7 @@ async fn copy(
             update.set_update(JobUpdate::Failed);
             update.reason = Some(fault.into());
         }
-        report(context, job, update, PROGRESS_TIMEOUT)
+        report(context, update, PROGRESS_TIMEOUT)
     })
     .await;
     drop(permit);
@@ -172,21 +171,10 @@ fn request(context: &Context, job: &Job, update: JobUpdate) -> ReportJobRequest 
 }
 
 /// Returns whether the controllers accepted the report as current.
-async fn report(
-    context: &Context,
-    job: &Job,
-    request: ReportJobRequest,
-    attempt: Duration,
-) -> Result<bool, ApiError> {
+async fn report(context: &Context, request: ReportJobRequest, attempt: Duration) -> Result<bool, ApiError> {
     let call = context.controllers.call("report", attempt, |mut client| {
         let request = request.clone();
-        async move {
-            let answer = client.report_job(request.clone()).await;
-            match answer {
-                Ok(answer) => Ok(answer.into_inner().current),
-                Err(refusal) => report_again(client, job, &request, refusal).await,
-            }
-        }
+        async move { Ok(client.report_job(request).await?.into_inner().current) }
     });
     call.await
 }

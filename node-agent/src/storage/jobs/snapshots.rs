@@ -103,17 +103,8 @@ async fn try_to_take(
     snapshot: &Snapshot,
     slots: &[u32],
 ) -> Result<(), ApiError> {
-    let sandboxed = context.processes.is_sandboxed(vmm);
-    let takes_files = vmm.newest_info().is_some_and(|info| info.snapshot_files_handed);
-    if sandboxed && !takes_files {
-        let message = "the VM's VMM is too old for snapshots in its sandbox; upgrade it with ctl vm upgrade";
-        return Err(ApiError::new(Code::SnapshotUnavailable, message));
-    }
+    vmm.check_version()?;
     let disks_only = snapshot.disks_only;
-    if disks_only && !vmm.newest_info().is_some_and(|info| info.supports_disk_snapshots) {
-        let message = "the VM's VMM is too old for snapshots without memory; upgrade it with ctl vm upgrade";
-        return Err(ApiError::new(Code::SnapshotUnavailable, message));
-    }
     let current = vmm.newest_info().and_then(|info| info.devices);
     check_disks_grown(snapshot, &current.unwrap_or_default().devices)?;
     let folder = context.storage.create_snapshot(snapshot).await?;

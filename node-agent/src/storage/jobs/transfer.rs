@@ -19,9 +19,9 @@ use tonic::transport::Endpoint;
 
 use super::disk_snapshots::label_copy;
 use crate::context::Context;
+use crate::host::background::blocking;
 use crate::host::priority;
 use crate::storage::MayContinue;
-use crate::storage::linux::blocking;
 use crate::storage::partial::Partial;
 use crate::storage::parts::{FileCopy, PIECE_BYTES_MAX, Pieces, files_of, pieces};
 use crate::storage::volumes::not_desired;

@@ -22,12 +22,12 @@ use tower::service_fn;
 
 use super::{Descriptors, Exit, Installed, Processes};
 use crate::config::Config;
-use crate::host::background::within;
+use crate::host::background::{blocking, within};
 use crate::host::meter::Meter;
 use crate::host::numa::{self, Placements, Size};
 use crate::host::process::{self, ExitedVmmLock};
-use crate::storage::linux::blocking;
 use crate::storage::snapshots;
+use crate::util::releases::check_version;
 use crate::vmm::handle::VmmHandle;
 use crate::vmm::id::VmmId;
 use crate::vmm::installed::{InstalledVmm, VmmSupport, probe_nbd_export};
@@ -128,12 +128,18 @@ impl Processes for LinuxProcesses {
     }
 
     async fn installed(&self) -> Result<Installed, ApiError> {
-        let is_sufficient = |support: &VmmSupport| support.is_sufficient(self.sandbox.is_enabled());
+        let is_sufficient = |support: &VmmSupport| {
+            support.version.is_known() && support.is_sufficient(self.sandbox.is_enabled())
+        };
         let support = self.installed.wait_for(is_sufficient).await;
+        if let Some(build) = support.build() {
+            let remedy = "install the VMM of the agent's version";
+            check_version("the installed VMM", &build.version, remedy)?;
+        }
         Ok(Installed {
             device_model: support.device_model(),
             cpu_features: [support.cpu_features(), support.cpu_extensions()].concat(),
-            sandbox: self.sandbox.vmm_config(&support.sandbox)?,
+            sandbox: self.sandbox.vmm_config(),
         })
     }
 
@@ -226,10 +232,6 @@ impl Processes for LinuxProcesses {
 
     fn link(&self, folder: &Path, line: Option<&DedicatedConnection>) -> Link {
         link_to(folder, line)
-    }
-
-    fn is_sandboxed(&self, vmm: &VmmHandle) -> bool {
-        sandbox::is_sandboxed(&vmm.folder)
     }
 
     async fn pass(&self, to: &Path, descriptors: Descriptors<'_>) -> Result<(), ApiError> {

@@ -22,7 +22,7 @@ pub struct Installed {
     pub device_model: u32,
     /// The CPU features that the program can expose to guests beyond their CPU profile.
     pub cpu_features: Vec<String>,
-    /// The sandbox configuration; `None` if the sandbox is off or unsupported.
+    /// The sandbox configuration; `None` if the sandbox is off.
     pub sandbox: Option<SandboxConfig>,
 }
 
@@ -95,9 +95,6 @@ pub trait Processes: Send + Sync {
 
     /// A lazily connected link to the socket in a VMM's folder. If `line` is given, dropping it closes the connection.
     fn link(&self, folder: &Path, line: Option<&DedicatedConnection>) -> Link;
-
-    /// Whether the VMM is sandboxed.
-    fn is_sandboxed(&self, vmm: &VmmHandle) -> bool;
 
     /// Passes descriptors to the VMM in `folder`, if it is sandboxed.
     async fn pass(&self, folder: &Path, descriptors: Descriptors<'_>) -> Result<(), ApiError>;

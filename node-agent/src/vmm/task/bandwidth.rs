@@ -18,7 +18,7 @@ pub(crate) fn desired_bandwidth(vms: &[VmDesired], vmm: &VmmHandle) -> Option<Se
     })
 }
 
-/// Whether the VMM's limit for this migration differs from `desired`. Older VMMs report none and keep their initial limit.
+/// Whether the VMM's limit for this migration differs from `desired`.
 fn differs(desired: &SetBandwidthRequest, info: &VmmInfo) -> bool {
     let migration = info.migration.as_ref();
     migration

@@ -29,7 +29,6 @@ pub(super) fn firmware(
     };
     let files = boots.then(|| firmware::find(dirs, kind).ok_or_else(missing));
     let spec = with_slots(spec);
-    // List NICs only for a boot: a received or restored VM may get an older VMM, which rejects the `nic_slots` key.
     let nics = (spec.nics.iter()).filter(|nic| boots && spec.boots_from_network() && !nic.unplugged);
     let nic_slots: Vec<u32> = nics.map(|nic| nic.slot).collect();
     Ok(Some(FirmwareConfig {

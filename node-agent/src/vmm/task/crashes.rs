@@ -6,7 +6,6 @@ use drover_proto::ApiError;
 use drover_proto::v1::ReportVmRequest;
 use tokio::time::sleep;
 
-use super::levels::knows_guest_crashes;
 use super::reporting::report_vm;
 use crate::context::Context;
 use crate::vmm::handle::{VmmHandle, wait_for_info};
@@ -14,10 +13,10 @@ use crate::vmm::handle::{VmmHandle, wait_for_info};
 /// Pause after a report that no controller accepted.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Reports the guest's crash, if any, provided that the controllers support crash reports. They ignore duplicates.
+/// Reports the guest's crash, if any. The controllers ignore duplicates.
 pub(crate) async fn report_crash(context: &Context, vmm: &VmmHandle) -> Result<(), ApiError> {
     let crash = vmm.newest_info().and_then(|info| info.crash);
-    if crash.is_none() || !knows_guest_crashes(context) {
+    if crash.is_none() {
         return Ok(());
     }
     let request = ReportVmRequest {
@@ -35,7 +34,7 @@ pub(super) async fn watch_for_crash(context: &Context, vmm: &VmmHandle) {
     loop {
         wait_for_info(vmm, |info| info.crash != reported).await;
         reported = vmm.newest_info().and_then(|info| info.crash);
-        while !knows_guest_crashes(context) || report_crash(context, vmm).await.is_err() {
+        while report_crash(context, vmm).await.is_err() {
             sleep(RETRY_INTERVAL).await;
         }
     }

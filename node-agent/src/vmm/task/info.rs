@@ -53,7 +53,7 @@ pub(super) async fn watch_info_forever<F: Future<Output = ()>>(
         if info.seq == seen_seq {
             continue;
         }
-        seen_seq = info.seq;
+        let is_first = std::mem::replace(&mut seen_seq, info.seq) == u64::MAX;
         // These states prove an earlier grant, and an agent sends grants only to the VMM that owns the epoch.
         if matches!(
             info.state(),
@@ -66,6 +66,9 @@ pub(super) async fn watch_info_forever<F: Future<Output = ()>>(
             context.heartbeat_now.notify_one(); // The answer tells the VMM that the cluster can reboot its guest.
         }
         vmm.note_info(info);
+        if is_first && let Err(fault) = vmm.check_version() {
+            tracing::error!(vmm = %vmm.id, "{fault}");
+        }
         notify(VmmEvent::Changed).await;
     }
 }

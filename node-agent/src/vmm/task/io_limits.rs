@@ -38,7 +38,7 @@ pub(crate) fn note_io_limits(vms: &[VmDesired], vmm: &VmmHandle) {
         .send_replace(slots.map(|slots| SlotLimits { slots }));
 }
 
-/// Corrects the VMM's limits if they differ. An older VMM reports none, and is not called.
+/// Corrects the VMM's limits if they differ.
 pub(super) async fn correct(vmm: &VmmHandle) -> Result<(), ApiError> {
     let desired = vmm.desired_io_limits.borrow().clone();
     let current = (vmm.info.borrow().as_ref()).and_then(|info| info.devices.as_ref()?.io_limits.clone());

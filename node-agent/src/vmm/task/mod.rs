@@ -23,7 +23,6 @@ mod devices;
 mod grants;
 mod info;
 mod io_limits;
-mod levels;
 mod lifetime;
 mod moving_disks;
 mod nic_links;
@@ -47,7 +46,6 @@ pub(crate) use self::crashes::report_crash;
 pub use self::devices::{attach_disk, attach_nic, resize, set_cd};
 use self::devices::{reconnect_nbd, refill_tun_fds};
 pub(crate) use self::io_limits::note_io_limits;
-pub(crate) use self::levels::{knows_ended_sources, knows_guest_crashes};
 use self::moving_disks::{discard_copies, received_volumes};
 pub(crate) use self::nic_links::note_nic_links;
 pub(crate) use self::reporting::report_killed;
@@ -119,12 +117,7 @@ pub async fn supervise(
         _ = tasks => unreachable!("these tasks never end"),
     };
     if watchdog.has_killed.load(Ordering::SeqCst) {
-        let code = if levels::knows_hung_vmms(&context) {
-            Code::VmmUnresponsive
-        } else {
-            Code::VmmDied
-        };
-        exit.reason = ApiError::new(code, "the VMM did not answer and was killed").into();
+        exit.reason = ApiError::new(Code::VmmUnresponsive, "the VMM did not answer and was killed").into();
     }
     vmm.exited.store(true, Ordering::SeqCst);
     tracking::note_exit(&vmm);

@@ -62,7 +62,7 @@ fn disconnected(desired: &[NicLink], current: &[NicLink]) -> Vec<NicLink> {
     links
 }
 
-/// Corrects the VMM's links if they differ. An older VMM reports none, and is not called.
+/// Corrects the VMM's links if they differ.
 async fn correct(vmm: &VmmHandle) -> Result<(), ApiError> {
     let desired = vmm.desired_links.borrow().clone();
     let current = (vmm.info.borrow().as_ref()).and_then(|info| info.devices.as_ref()?.nic_links.clone());

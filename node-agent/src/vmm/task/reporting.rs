@@ -9,7 +9,6 @@ use drover_proto::v1::{
 use drover_proto::{ApiError, Code};
 use tokio::time::sleep;
 
-use super::levels::knows_hung_vmms;
 use super::watchdog::Watchdog;
 use crate::cluster::connections;
 use crate::cluster::controllers::REPORT_TIMEOUT;
@@ -36,16 +35,14 @@ pub(super) async fn report_liveness(context: &Context, vmm: &VmmHandle, watchdog
                 _ = shown.changed() => continue,
             }
         }
-        if knows_hung_vmms(context) {
-            let request = ReportVmRequest {
-                vm: vmm.id.vm.clone(),
-                epoch: vmm.id.epoch,
-                unresponsive,
-                ..ReportVmRequest::default()
-            };
-            if let Err(fault) = report_vm(context, request).await {
-                tracing::debug!(vmm = %vmm.id, "no controller accepted the report: {fault}");
-            }
+        let request = ReportVmRequest {
+            vm: vmm.id.vm.clone(),
+            epoch: vmm.id.epoch,
+            unresponsive,
+            ..ReportVmRequest::default()
+        };
+        if let Err(fault) = report_vm(context, request).await {
+            tracing::debug!(vmm = %vmm.id, "no controller accepted the report: {fault}");
         }
         sleep(LIVENESS_REPORT_INTERVAL).await;
     }
@@ -55,7 +52,7 @@ pub(super) async fn report_liveness(context: &Context, vmm: &VmmHandle, watchdog
 pub(crate) async fn report_killed(context: &Context, vmm: &VmmHandle) -> Result<(), ApiError> {
     // Report only for a confirmed epoch, because the target of an aborted migration may share its epoch with a later run.
     let is_run = *vmm.epoch_confirmed.borrow();
-    if !is_run || !knows_hung_vmms(context) {
+    if !is_run {
         return Ok(());
     }
     let request = ReportVmRequest {

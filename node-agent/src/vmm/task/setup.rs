@@ -10,8 +10,8 @@ use drover_proto::data_folder::VMM_SOCKET;
 use drover_proto::v1::{Balloon, BootMode, LostLink, RunCpu, VmDesired, VmDisk, VmRole, VmSpec};
 use drover_proto::{ApiError, Code, slots};
 use drover_vmm_config::{
-    BalloonConfig, Config, CpuProfile, DEVICE_MODEL_FIRMWARE, DEVICE_MODEL_FIRST, DEVICE_MODEL_GUESTS,
-    DeviceConfig, DiskConfig, FenceConfig, Incoming, NicConfig, Restore,
+    BalloonConfig, Config, CpuProfile, DEVICE_MODEL_FIRST, DEVICE_MODEL_GUESTS, DeviceConfig, DiskConfig,
+    FenceConfig, Incoming, NicConfig, Restore,
 };
 use tokio::time::sleep;
 
@@ -69,19 +69,14 @@ pub(super) async fn start(
     config.disks = disks(context, vmm, spec, desired, &mut records).await?;
     vmm.volumes.send_replace(desired.volumes.clone());
     config.device_model = offered_device_model(desired.device_model, installed.device_model);
-    // Omit `generation` for an older VMM, which rejects that key.
-    config.generation = Some(desired.generation.clone())
-        .filter(|generation| !generation.is_empty() && installed.device_model >= DEVICE_MODEL_GUESTS);
-    // Omit `guest_agent` for an older VMM, which rejects it. A received or restored guest keeps its saved device model.
-    config.guest_agent = spec.guest_agent
-        && installed.device_model >= DEVICE_MODEL_GUESTS
-        && (!boots(desired) || config.offered_device_model() >= DEVICE_MODEL_GUESTS);
-    if installed.device_model >= DEVICE_MODEL_GUESTS {
-        config.nic_links = nic_links::of_vm(desired).into_iter().map(Into::into).collect();
-        config.io_limits = io_limits::of_slots(spec).into_iter().map(Into::into).collect();
-        if let Some(firmware) = &mut config.firmware {
-            firmware.reboot_slots = boot::reboot_slots(spec);
-        }
+    config.generation = Some(desired.generation.clone()).filter(|generation| !generation.is_empty());
+    // A received or restored guest keeps its saved device model.
+    config.guest_agent =
+        spec.guest_agent && (!boots(desired) || config.offered_device_model() >= DEVICE_MODEL_GUESTS);
+    config.nic_links = nic_links::of_vm(desired).into_iter().map(Into::into).collect();
+    config.io_limits = io_limits::of_slots(spec).into_iter().map(Into::into).collect();
+    if let Some(firmware) = &mut config.firmware {
+        firmware.reboot_slots = boot::reboot_slots(spec);
     }
     config.optional_cpu_features = shown_cpu_features(desired, &installed.cpu_features);
     check_desired(vmm)?;
@@ -101,9 +96,7 @@ pub(super) async fn start(
             ..DiskConfig::default()
         });
     }
-    // Omit `suggest_firmware` for an older VMM, which rejects that key and supports only direct boot.
-    config.suggest_firmware =
-        boots(desired) && spec.boot() == BootMode::Auto && installed.device_model >= DEVICE_MODEL_FIRMWARE;
+    config.suggest_firmware = boots(desired) && spec.boot() == BootMode::Auto;
     config.cd_first = config.suggest_firmware && boot::is_cd_first(spec);
     let failed = |what: &str, error: &dyn std::fmt::Display| {
         ApiError::new(Code::VmmStartFailed, format!("{what}: {error}"))
@@ -176,11 +169,7 @@ fn boots(desired: &VmDesired) -> bool {
 fn shown_cpu_features(desired: &VmDesired, installed: &[String]) -> Vec<String> {
     let shown = desired.optional_cpu_features.iter().filter(|_| boots(desired));
     let shown = shown.filter(|name| installed.contains(name)).cloned();
-    // A VMM that reports no features may reject `optional_cpu_features`. Newer VMMs ignore unknown feature names.
-    let tsc = desired
-        .run_cpu
-        .iter()
-        .filter(|_| boots(desired) && !installed.is_empty());
+    let tsc = desired.run_cpu.iter().filter(|_| boots(desired));
     shown.chain(tsc.map(RunCpu::tsc_feature)).collect()
 }
 
@@ -462,10 +451,6 @@ mod tests {
         assert_eq!(
             shown_cpu_features(&desired, &installed),
             ["pcid", "tsc_khz=2400000"]
-        );
-        assert!(
-            shown_cpu_features(&desired, &[]).is_empty(),
-            "an older VMM refuses the key"
         );
         desired.restore = Some(drover_proto::v1::Restore::default());
         assert!(shown_cpu_features(&desired, &installed).is_empty());

@@ -1,5 +1,5 @@
 //! Passes changed-block records from the volumes to a new VMM, and back when its run has ended. They go through the
-//! file [`RECORDS_FILE`] in the VMM's folder, which an older VMM ignores.
+//! file [`RECORDS_FILE`] in the VMM's folder.
 
 use std::fs::File;
 use std::io::BufReader;

@@ -3,12 +3,9 @@
 //! The guest can write anything to its disk. So every read costs steps, and the whole search has a budget of them: a
 //! file system with cyclic references exhausts it, and is reported as damaged.
 
+use crate::block::storage::{Storage, damaged};
 use std::cell::Cell;
 use std::io;
-
-// Released paths: see `compat.rs`.
-#[doc(hidden)]
-pub use crate::block::storage::{Storage, damaged, le16, le32, le64};
 
 /// Bytes read for one step; each read costs one more.
 const STEP_BYTES: u64 = 4096;

@@ -20,15 +20,12 @@ use std::time::{Duration, Instant};
 use tracing::error;
 
 use super::flash::Flash;
+use super::flash::VARIABLES_BYTES_MAX;
 use crate::block::SECTOR;
 use crate::block::disk::Disk;
 use crate::block::storage::{damaged, le32, le64};
 use crate::run::gate::{IoGate, IoPermit};
 use crate::run::guest_log::log_guest_error;
-
-// Released paths: see `compat.rs`.
-#[doc(hidden)]
-pub use super::flash::VARIABLES_BYTES_MAX;
 
 const COPY_BYTES: u32 = 1 << 20;
 const HEADER_BYTES: usize = 4096;

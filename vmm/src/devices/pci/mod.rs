@@ -18,10 +18,6 @@ mod i440fx;
 pub mod intx;
 pub mod msix;
 
-// Released paths: see `compat.rs`.
-#[doc(hidden)]
-pub use crate::memory::{IO_APIC, PCI_MMIO as MMIO};
-
 /// Number of slots; slot 0 is the host bridge's.
 pub const SLOTS: usize = drover_proto::slots::LAST as usize + 1;
 /// The address port: selects a device and a register, 32 bits.

@@ -3,10 +3,10 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use drover_node_agent::clock::boottime_ns;
-use drover_node_agent::contact::RETRY_INTERVAL;
-use drover_node_agent::controllers::REPORT_TIMEOUT;
-use drover_node_agent::lineage_link::LineageLink;
+use drover_node_agent::cluster::contact::RETRY_INTERVAL;
+use drover_node_agent::cluster::controllers::REPORT_TIMEOUT;
+use drover_node_agent::cluster::lineage_link::LineageLink;
+use drover_node_agent::util::clock::boottime_ns;
 use drover_proto::v1::fleet_client::FleetClient;
 use drover_proto::v1::{
     CommitHandoverRequest, Migration, MigrationPhase, Progress, Receipt, ReportMigrationRequest,

@@ -4,10 +4,10 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use drover_node_agent::clock::boottime_ns;
-use drover_node_agent::contact::{Contact, RETRY_INTERVAL};
-use drover_node_agent::grants::Grants;
-use drover_node_agent::lineage::Registration;
+use drover_node_agent::cluster::contact::{Contact, RETRY_INTERVAL};
+use drover_node_agent::cluster::grants::Grants;
+use drover_node_agent::cluster::lineage::Registration;
+use drover_node_agent::util::clock::boottime_ns;
 use drover_proto::v1::{
     ConfigureKeeperRequest, GrantRequest, HeartbeatRequest, HeartbeatResponse, HostDesired, Lineage,
     RegisterHostRequest,
@@ -95,7 +95,7 @@ pub async fn heartbeat(host: Arc<Host>) {
         host.keeper.configure(&configuration);
         revisions
     };
-    contact(&host).heartbeat_with(complete, grants).await;
+    contact(&host).heartbeat(complete, grants).await;
 }
 
 pub async fn keep(host: Arc<Host>) {

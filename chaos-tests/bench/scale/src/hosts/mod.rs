@@ -16,8 +16,8 @@ use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use anyhow::Result;
-use drover_node_agent::controllers::Controllers;
-use drover_node_agent::grants::Grants;
+use drover_node_agent::cluster::controllers::Controllers;
+use drover_node_agent::cluster::grants::Grants;
 use drover_node_agent::keeper::EmbeddedKeeper;
 use drover_pki::IdentityKind;
 use drover_proto::v1::{HostSpec, LoadReport, Settings};

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::mem::take;
 use std::time::Duration;
 
-use drover_node_agent::clock::boottime_ns;
+use drover_node_agent::util::clock::boottime_ns;
 use drover_proto::ApiError;
 use drover_proto::v1::{
     HeartbeatResponse, HostDesired, MigrationPhase, VmDesired, VmDevice, VmDeviceState, VmDevices, VmRef,

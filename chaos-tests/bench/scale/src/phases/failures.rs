@@ -4,7 +4,7 @@ use std::collections::HashMap;
 use std::time::{Duration, Instant, UNIX_EPOCH};
 
 use anyhow::Result;
-use drover_node_agent::clock::boottime_ns;
+use drover_node_agent::util::clock::boottime_ns;
 use drover_proto::v1::GetVmRequest;
 use tokio::time::sleep;
 

@@ -49,9 +49,6 @@ impl Processes for Killable {
     fn link(&self, _: &Path, _: Option<&DedicatedConnection>) -> Link {
         unreachable!("the watchdog calls no VMM")
     }
-    fn is_sandboxed(&self, _: &VmmHandle) -> bool {
-        false
-    }
     async fn pass(&self, _: &Path, _: Descriptors<'_>) -> Result<(), ApiError> {
         Ok(())
     }

@@ -33,10 +33,6 @@ use crate::devices::traffic;
 use crate::memory::Mapped;
 use crate::run::gate::{IoGate, IoPermit};
 
-// Released paths: see `compat.rs`.
-#[doc(hidden)]
-pub use crate::block::{SECTOR, backend, disk, fence, file, nbd};
-
 const ID: u16 = 2;
 /// Most queues of a disk; up to this number it has one for each vCPU.
 pub const QUEUES_MAX: usize = 4;

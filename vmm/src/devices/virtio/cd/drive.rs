@@ -2,9 +2,7 @@
 //!
 //! Sources: SCSI Primary Commands (SPC-3) and Multimedia Commands (MMC-5). Numbers are big-endian.
 
-// Released paths: see `compat.rs`.
-#[doc(hidden)]
-pub use crate::block::cd::BLOCK_BYTES;
+use crate::block::cd::BLOCK_BYTES;
 
 /// Blocks of the longest CD, 80 minutes; a larger image is a DVD.
 const CD_BLOCKS_MAX: u32 = 80 * 60 * 75;

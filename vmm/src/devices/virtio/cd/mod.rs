@@ -19,15 +19,12 @@ use self::drive::{Answer, Drive, Sense};
 use super::buffers::Cursor;
 use super::queue::{Chain, DriverError};
 use super::{Device, copy_config};
+use crate::block::cd::Cd;
 use crate::block::storage::{Storage, le32};
 use crate::devices::saved::SavedDevice;
 use crate::memory::Mapped;
 use crate::run::gate::IoPermit;
 use crate::run::guest_log::log_guest_error;
-
-// Released paths: see `compat.rs`.
-#[doc(hidden)]
-pub use crate::block::cd::Cd;
 
 const ID: u16 = 8;
 const CONTROL_QUEUE: usize = 0;
