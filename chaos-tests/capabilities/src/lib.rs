@@ -134,7 +134,7 @@ capabilities! {
     Mmdebstrap = "mmdebstrap",
     /// Archives with the stored data of all releases.
     ReleasedData = "released-data",
-    /// An archive with the programs of the release whose packages are upgraded.
+    /// Archives with the programs of the releases whose packages are upgraded.
     ReleasedPackages = "released-packages",
     /// The test runner has unpacked the programs of a release for this test.
     ReleasedPrograms = "released-programs",
@@ -224,7 +224,7 @@ impl Capability {
             Self::RcloneS3 => programs::rclone_s3(),
             Self::Mmdebstrap => installed(&["mmdebstrap"], "mmdebstrap"),
             Self::ReleasedData => releases::all_data(),
-            Self::ReleasedPackages => releases::packaged_programs().map(drop),
+            Self::ReleasedPackages => releases::all_packages(),
             Self::ReleasedPrograms => releases::programs().map(drop),
             Self::Dpkg => programs::dpkg(),
             Self::Systemd => programs::systemd(),

@@ -1,4 +1,4 @@
-//! The released versions from which upgrades are tested.
+//! The released versions whose programs and stored data the tests use.
 
 use std::ffi::OsString;
 use std::path::PathBuf;
@@ -13,12 +13,13 @@ pub const RELEASES: [(&str, u32); 5] = [
     ("bd33f0e8", 4),
 ];
 
-/// The release whose packages a test upgrades.
-pub const PACKAGED: (&str, u32) = RELEASES[4];
+/// The previous release. Only its programs may run beside those of this version.
+pub const PREVIOUS: (&str, u32) = RELEASES[4];
+/// The newest release from which a running cluster cannot be upgraded.
+pub const TOO_OLD: (&str, u32) = RELEASES[3];
 
-/// The path of an archive with the programs of [`PACKAGED`], or why they cannot be packed. Their units come from Git's history.
-pub fn packaged_programs() -> Result<OsString, String> {
-    let commit = PACKAGED.0;
+/// The path of an archive with the programs of a release, or why they cannot be packed. Their units come from Git's history.
+pub fn packaged_programs(commit: &str) -> Result<OsString, String> {
     let variable = format!("DROVER_ARCHIVE_{commit}");
     let archive = std::env::var_os(&variable).ok_or_else(|| format!("{variable} is not set"))?;
     let found = Command::new("git")
@@ -41,6 +42,12 @@ pub fn programs() -> Result<PathBuf, String> {
         "DROVER_RELEASED is not set; `cargo xtask test` sets it if DROVER_ARCHIVE_<commit> names an archive";
     let folder = std::env::var_os("DROVER_RELEASED").ok_or(why)?;
     Ok(folder.into())
+}
+
+pub(crate) fn all_packages() -> Result<(), String> {
+    packaged_programs(PREVIOUS.0)
+        .and(packaged_programs(TOO_OLD.0))
+        .map(drop)
 }
 
 pub(crate) fn all_data() -> Result<(), String> {

@@ -1,4 +1,4 @@
-//! A guest moves between the VMM of a release and this one. The test runner finds the release in each test's name.
+//! A guest moves between the VMM of the previous release and this one. The test runner finds the release in each test's name.
 
 use std::path::Path;
 
@@ -62,9 +62,8 @@ async fn hand_over(source: &mut Caged, target: &mut Caged, migration: &str, host
 
 /// Boots the probe on two vCPUs of the released VMM, and moves it to this VMM, to this VMM again, and back. Then upgrades the
 /// released one in place.
-///
-/// The probe is today's. That of 3565a7c relies on the task state's port bitmap, which QEMU's emulation ignores after a move.
-async fn move_and_upgrade(max_vcpus: Option<u32>) {
+#[tokio::test(flavor = "multi_thread")]
+async fn a_guest_with_absent_vcpus_moves_to_and_from_bd33f0e8() {
     if !require(&[Capability::Kvm, Capability::ReleasedPrograms]) {
         return;
     }
@@ -73,9 +72,7 @@ async fn move_and_upgrade(max_vcpus: Option<u32>) {
     let configure = |config: &mut Value| {
         config["cmdline"] = "cpus=2 own=2M hot=1M rate=500 hz=100".into();
         config["vcpus"] = 2.into();
-        if let Some(count) = max_vcpus {
-            config["max_vcpus"] = count.into();
-        }
+        config["max_vcpus"] = 8.into();
     };
     let (mut from, mut source) = (
         "host1",
@@ -108,20 +105,4 @@ async fn move_and_upgrade(max_vcpus: Option<u32>) {
 async fn start(program: &Path, config: &Path, epoch: u64) -> Caged {
     let process = Process::start_program(program, config, |command| command);
     Caged::connect(process, config, epoch).await
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn a_guest_with_absent_vcpus_moves_to_and_from_bd33f0e8() {
-    move_and_upgrade(Some(8)).await;
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn a_guest_with_absent_vcpus_moves_to_and_from_f381987() {
-    move_and_upgrade(Some(8)).await;
-}
-
-/// This release cannot add vCPUs.
-#[tokio::test(flavor = "multi_thread")]
-async fn a_guest_moves_to_and_from_3565a7c() {
-    move_and_upgrade(None).await;
 }

@@ -33,6 +33,7 @@ impl Tree {
         };
         tree.folder("DEBIAN")?;
         tree.add("LICENSE", &format!("usr/share/doc/{name}/copyright"))?;
+        tree.script("DEBIAN/preinst", &read(&source("deploy/debian/preinst"))?)?;
         Ok(tree)
     }
 

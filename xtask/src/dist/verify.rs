@@ -22,11 +22,10 @@ pub fn run(out: &Path, packages: &[PathBuf]) -> Outcome<()> {
     let names = packages.iter().filter_map(|path| path.file_name()?.to_str());
     let names = names.collect::<Vec<_>>().join(" ");
     let programs = PROGRAMS.join(" ");
-    // By the keeper's name in the agent, postrm tells an upgrade from a downgrade to a version without keepers.
     let script = format!(
         "apt-get install -y --no-install-recommends /tmp/drover-*.deb; \
          for program in {programs}; do $program --version; done; \
-         grep -q drover-keeper /usr/bin/drover-agent; \
+         apt-get install -y --reinstall /tmp/drover-*.deb; \
          apt-get purge -y drover-agent drover-backup drover-controller drover-ctl; \
          for program in {programs}; do test ! -e /usr/bin/$program; done"
     );

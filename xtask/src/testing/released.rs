@@ -1,4 +1,4 @@
-//! The upgrade tests, once for each released version, whose programs are in `<target>/released/<commit>/bin`.
+//! The upgrade tests. The programs of a release are in `<target>/released/<commit>/bin`.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -6,7 +6,7 @@ use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
 use drover_capabilities::Capability;
-use drover_capabilities::releases::{RELEASES, data_of};
+use drover_capabilities::releases::{PREVIOUS, RELEASES, TOO_OLD, data_of};
 
 use super::binaries::{Test, judge};
 use super::job::Job;
@@ -18,28 +18,33 @@ use crate::tool::{cargo, command, git, show};
 
 /// The feature level that introduced backups of VMs.
 const VM_BACKUPS: u32 = 3;
-/// The only feature level whose default witnesses are hosts.
-const WITNESSES_ON_HOSTS: u32 = 3;
 /// The time that two cores need to build one release.
 const BUILD_TIME: Duration = minutes(20);
 /// In the release's target folder. The last one says that all are there.
-const PROGRAMS: [&str; 4] = [
+const PROGRAMS: [&str; 5] = [
+    "debug/ctl",
     "debug/drover-controller",
     "debug/drover-agent",
     "debug/drover-vmm",
     "guest/probe",
 ];
 
-/// The jobs that run `test` with the programs of each release, or with each archive of stored data.
+/// Whether `test` runs for this release: with the stored data of each one, or with the programs of a single one.
+fn concerns(test: &Test, release: (&str, u32)) -> bool {
+    let is_in = |module| test.id.contains(&format!("::{module}::"));
+    if is_in("stored_data") {
+        !is_in("vm_backups") || release.1 >= VM_BACKUPS
+    } else if is_in("too_old") || is_in("inherited_witnesses") {
+        release == TOO_OLD
+    } else {
+        release == PREVIOUS
+    }
+}
+
+/// The jobs that run `test` with the programs of a release, or with each archive of stored data.
 pub fn jobs(test: &Test) -> impl Iterator<Item = Job<'_>> {
-    RELEASES.into_iter().filter_map(move |(commit, level)| {
-        if test.id.contains("::vm_backups::") && level < VM_BACKUPS {
-            return None;
-        }
-        let inherits_witnesses = test.id.contains("::inherited_witnesses::");
-        if inherits_witnesses && level != WITNESSES_ON_HOSTS {
-            return None;
-        }
+    let releases = RELEASES.into_iter().filter(|release| concerns(test, *release));
+    releases.map(move |(commit, level)| {
         let id = format!("{} from {commit}", test.id);
         let run = move |slot: &_, variable, path: Outcome<PathBuf>| match path {
             Ok(path) => judge(
@@ -55,22 +60,22 @@ pub fn jobs(test: &Test) -> impl Iterator<Item = Job<'_>> {
             let job = Job::new(&id, UPGRADE.load, move |slot| {
                 run(slot, "DROVER_RELEASED", provide(commit))
             });
-            return Some(match inherits_witnesses || test.id.contains("_without_hosts_") {
+            return match test.id.contains("::inherited_witnesses::") || test.id.contains("_without_hosts_") {
                 true => job.needing(&[Capability::Namespaces]),
                 false => job.needing(&[Capability::Namespaces, Capability::Kvm]),
-            });
+            };
         }
         // Unlike the programs, the data cannot be built from the commit.
         let Some(archive) = data_of(commit) else {
-            return Some(Job::new(&id, UPGRADE.load, |_| {
+            return Job::new(&id, UPGRADE.load, |_| {
                 TestResult::Skipped(Capability::ReleasedData)
-            }));
+            });
         };
         let archive = fs::canonicalize(&archive).map_err(|error| format!("{}: {error}", archive.display()));
         let job = Job::new(&id, UPGRADE.load, move |slot| {
             run(slot, "DROVER_RELEASED_DATA", archive)
         });
-        Some(job.needing(&[Capability::Namespaces]))
+        job.needing(&[Capability::Namespaces])
     })
 }
 
@@ -101,7 +106,7 @@ fn mixed_time() -> Duration {
 pub fn build_time() -> Duration {
     let is_built = |commit| folder_of(commit).is_ok_and(|folder| folder.join("bin/probe").exists());
     let mut time = Duration::ZERO;
-    for (commit, _) in RELEASES {
+    for (commit, _) in [TOO_OLD, PREVIOUS] {
         if archive_of(commit).is_none() && !is_built(commit) {
             eprintln!(
                 "The suite upgrade must first build release {commit}, because DROVER_ARCHIVE_{commit} is not set."
@@ -151,7 +156,7 @@ fn build(commit: &str, folder: &Path) -> Outcome<()> {
     extract(&archive, folder)?;
     for what in [
         // Only with this feature can an agent start without KVM.
-        "-p drover-controller -p drover-node-agent -p drover-vmm --features drover-node-agent/chaos",
+        "-p drover-ctl -p drover-controller -p drover-node-agent -p drover-vmm --features drover-node-agent/chaos",
         "-p drover-probe --profile guest",
     ] {
         show(

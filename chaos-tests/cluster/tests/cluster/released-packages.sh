@@ -41,7 +41,7 @@ put agent 755 bin/drover-agent usr/bin/drover-agent
 put agent 755 bin/drover-vmm usr/bin/drover-vmm
 put agent 644 deploy/debian/userfaultfd.rules usr/lib/udev/rules.d/60-drover-userfaultfd.rules
 put agent 644 deploy/debian/tmpfiles.conf usr/lib/tmpfiles.d/drover-agent.conf
-put agent 644 deploy/debian/hardware.conf usr/lib/tmpfiles.d/drover-hardware.conf
+[ ! -e deploy/debian/hardware.conf ] || put agent 644 deploy/debian/hardware.conf usr/lib/tmpfiles.d/drover-hardware.conf
 put agent 644 deploy/debian/devices.link usr/lib/systemd/network/60-drover.link
 
 put backup 755 bin/drover-backup usr/bin/drover-backup

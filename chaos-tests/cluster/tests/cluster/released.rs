@@ -1,4 +1,4 @@
-//! A cluster of the released version becomes one of this version, part by part, while guests write and move.
+//! A cluster of the previous release becomes one of this version, part by part, while guests write and move.
 //!
 //! docs/internals/test-suites.md says where the released programs come from.
 
@@ -6,6 +6,7 @@ mod inherited_witnesses;
 mod newer_fields;
 mod rollback;
 mod stored_data;
+mod too_old;
 mod witnesses;
 
 use std::fs;
@@ -16,10 +17,7 @@ use drover_chaos_cluster::machine::{assert_built, can_run_guests, target_dir};
 use drover_chaos_cluster::process::find;
 use drover_chaos_cluster::{Client, Machines, Setup, await_some};
 use drover_proto::Code;
-use drover_proto::v1::{
-    DrainPhase, OnStuck, RestartPolicy, SetVolumeProtectionRequest, ShutdownClusterRequest, UpdateVmRequest,
-    VmPriority, VmSpec, VmmBuild, WhoAmIRequest,
-};
+use drover_proto::v1::{DrainPhase, OnStuck, RestartPolicy, SetVolumeProtectionRequest, VmSpec, VmmBuild};
 use drover_state::levels::FEATURE_LEVEL;
 
 use super::drains::await_phase;
@@ -71,23 +69,15 @@ fn released_level() -> u32 {
     level.parse().expect("a feature level")
 }
 
-/// A new cluster begins at level 0. Releases report their level only from level 2 on.
+/// A new cluster begins at level 0.
 fn await_released_level(client: &Client) {
-    await_some("the released feature level", || {
-        let has_it = match released_level() {
-            0 => Ok(true),
-            1 => client
-                .events_after(0)
-                .map(|events| events.iter().any(|event| event.kind == "cluster.feature_level")),
-            level => client
-                .call(&WhoAmIRequest::default(), |mut client, request| async move {
-                    client.who_am_i(request).await
-                })
-                .map(|caller| caller.feature_level == level),
-        };
-        matches!(has_it, Ok(true))
-            .then_some(())
-            .ok_or(format!("{has_it:?}"))
+    await_level(client, released_level());
+}
+
+fn await_level(client: &Client, level: u32) {
+    await_some(&format!("feature level {level}"), || match client.cluster() {
+        Ok(cluster) if cluster.feature_level == level => Ok(()),
+        other => Err(format!("{other:?}")),
     });
 }
 
@@ -191,18 +181,11 @@ fn step(
 }
 
 pub(super) fn await_newest_level(client: &Client) {
-    await_some("the newest feature level", || match client.cluster() {
-        Ok(cluster) if cluster.feature_level == FEATURE_LEVEL => Ok(()),
-        other => Err(format!("{other:?}")),
-    });
+    await_level(client, FEATURE_LEVEL);
 }
 
 /// While a released controller remains, the commands that it lacks change nothing, whichever controller leads.
 fn assert_newer_commands_are_refused(cluster: &Cluster) {
-    // That level has `SetVolumeProtection`.
-    if released_level() >= 5 {
-        return;
-    }
     // The client passes over the controllers that do not know the method.
     let request = SetVolumeProtectionRequest {
         name: "data".to_owned(),
@@ -213,34 +196,6 @@ fn assert_newer_commands_are_refused(cluster: &Cluster) {
         client.set_volume_protection(request).await
     });
     assert_eq!(answer.expect_err("a refusal").code, Code::ProtocolVersion);
-
-    // That level has `ShutdownCluster`.
-    if released_level() >= 3 {
-        return;
-    }
-    let answer = cluster.client.call(
-        &ShutdownClusterRequest::default(),
-        |mut client, request| async move { client.shutdown_cluster(request).await },
-    );
-    assert_eq!(answer.expect_err("a refusal").code, Code::ProtocolVersion);
-
-    // That level has `UpdateVm`.
-    if released_level() >= 2 {
-        return;
-    }
-    let request = UpdateVmRequest {
-        vm: VM.to_owned(),
-        set_labels: vec!["team=web".to_owned()],
-        priority: VmPriority::High.into(),
-        ..UpdateVmRequest::default()
-    };
-    let spec = || cluster.client.vm(VM).expect("it exists").spec;
-    let before = spec();
-    let answer = cluster.client.call(&request, |mut client, request| async move {
-        client.update_vm(request).await
-    });
-    assert_eq!(answer.expect_err("a refusal").code, Code::ProtocolVersion);
-    assert_eq!(spec(), before);
 }
 
 #[test]
@@ -302,7 +257,6 @@ fn a_released_cluster_is_upgraded_part_by_part_while_its_guests_write_and_move()
         assert_done(&cluster.client.await_end(&upgraded.id));
         console.await_more(&cluster.client, 1);
     }
-    // The first release has no drains.
     let (host, _) = cluster.await_runs_exactly_once(VM);
     let drained = await_some("all controllers to know drains", || {
         let drained = cluster.client.drain_host(&host_name(host), OnStuck::Fail);

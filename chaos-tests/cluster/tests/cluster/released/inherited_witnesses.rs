@@ -1,4 +1,4 @@
-//! A cluster whose release chose hosts as witnesses is upgraded under a running guest. These tests need no KVM.
+//! A cluster whose release chose hosts as witnesses is upgraded while it is stopped. These tests need no KVM.
 
 use drover_chaos_cluster::cluster::CONTROLLER_WITNESS_PORT;
 use drover_chaos_cluster::machine::CLUSTER_NEEDS;
@@ -6,7 +6,6 @@ use drover_chaos_cluster::{await_within, wait_timeout};
 use drover_proto::v1::{WitnessMode, WitnessRef};
 use serde_json::json;
 
-use super::witnesses::upgrade_controllers;
 use super::*;
 use crate::witnesses::{
     QUIET, SHARED, STAND_IN_VMM, Undisturbed, assert_run_on, await_failover, boot_on, boot_pinned,
@@ -18,8 +17,9 @@ const WARNING: &str = "witnesses_inherited";
 /// The longest time between two surveys of witnesses that the leader has rejected.
 const SURVEY_INTERVAL: Duration = Duration::from_secs(60);
 
-/// Three released machines, of which the first `controllers` have a controller; their guest; and their witnesses.
-fn released_cluster(controllers: usize) -> Option<(Cluster, Undisturbed, Vec<WitnessRef>)> {
+/// Three upgraded machines, of which the first `controllers` have a controller; a guest; and the release's witnesses.
+/// The port of the controllers' witnesses is blocked if `is_blocked`.
+fn upgraded_cluster(controllers: usize, is_blocked: bool) -> Option<(Cluster, Undisturbed, Vec<WitnessRef>)> {
     if !require(&CLUSTER_NEEDS) {
         return None;
     }
@@ -41,9 +41,30 @@ fn released_cluster(controllers: usize) -> Option<(Cluster, Undisturbed, Vec<Wit
         witnesses.iter().all(|witness| !witness.is_controller),
         "{witnesses:?}"
     );
+    if is_blocked {
+        (0..controllers).for_each(|machine| cluster.network.block_port(machine, CONTROLLER_WITNESS_PORT));
+    }
+    upgrade_stopped(&mut cluster, controllers);
     boot_pinned(&cluster, VM, 0, QUIET);
     let guest = Undisturbed::from_now_on(&cluster, VM);
     Some((cluster, guest, witnesses))
+}
+
+fn upgrade_stopped(cluster: &mut Cluster, controllers: usize) {
+    let own = programs().1;
+    (0..controllers).for_each(|index| cluster.kill_controller(index));
+    cluster.use_programs(&own);
+    for host in 0..HOSTS {
+        cluster.kill_agent(host);
+        cluster.kill_keeper(host);
+        if Capability::Kvm.missing().is_none() {
+            cluster.install_vmm(host, &fs::read(own.join("drover-vmm")).expect("it was built"));
+        }
+    }
+    (0..controllers).for_each(|index| cluster.start_controller(index));
+    cluster.start_agents();
+    await_newest_level(&cluster.client);
+    cluster.await_witnesses();
 }
 
 fn await_default_witnesses(cluster: &Cluster) {
@@ -85,18 +106,17 @@ fn assert_keeps(cluster: &Cluster, guest: &Undisturbed, witnesses: &[WitnessRef]
 }
 
 #[test]
-fn the_witnesses_move_to_the_controllers_machines_under_a_running_guest() {
-    let Some((mut cluster, guest, _)) = released_cluster(CONTROLLERS) else {
+fn the_witnesses_move_to_the_controllers_under_a_running_guest_once_their_port_opens() {
+    let Some((mut cluster, guest, witnesses)) = upgraded_cluster(CONTROLLERS, true) else {
         return;
     };
-    upgrade_controllers(&mut cluster, CONTROLLERS);
-    await_default_witnesses(&cluster);
+    assert_keeps(&cluster, &guest, &witnesses);
 
-    // The released keepers call the new witnesses.
+    (0..CONTROLLERS).for_each(|machine| cluster.network.heal(machine));
+    await_default_witnesses(&cluster);
     kill_controllers(&mut cluster);
     assert_run_on(&cluster, &[&guest]);
     start_controllers(&mut cluster);
-    // They name no runs, so none of their runs may count as ended.
     scratch::ctl(&cluster, &format!("vm set {VM} --any-host"));
     cluster.kill_agent(0);
     cluster.await_host(0, "unreachable", |host| host.unreachable.is_some());
@@ -113,27 +133,10 @@ fn the_witnesses_move_to_the_controllers_machines_under_a_running_guest() {
 }
 
 #[test]
-fn the_hosts_stay_witnesses_until_the_controllers_port_opens() {
-    let Some((mut cluster, guest, witnesses)) = released_cluster(CONTROLLERS) else {
-        return;
-    };
-    (0..CONTROLLERS).for_each(|machine| cluster.network.block_port(machine, CONTROLLER_WITNESS_PORT));
-    upgrade_controllers(&mut cluster, CONTROLLERS);
-    assert_keeps(&cluster, &guest, &witnesses);
-
-    (0..CONTROLLERS).for_each(|machine| cluster.network.heal(machine));
-    await_default_witnesses(&cluster);
-    kill_controllers(&mut cluster);
-    assert_run_on(&cluster, &[&guest]);
-    cluster.at_most_one_runner.assert_clean();
-}
-
-#[test]
 fn the_hosts_stay_witnesses_in_a_cluster_with_one_controller() {
-    let Some((mut cluster, guest, witnesses)) = released_cluster(1) else {
+    let Some((mut cluster, guest, witnesses)) = upgraded_cluster(1, false) else {
         return;
     };
-    upgrade_controllers(&mut cluster, 1);
     assert_keeps(&cluster, &guest, &witnesses);
     cluster.kill_controller_and_witness(0);
     assert_run_on(&cluster, &[&guest]);

@@ -11,51 +11,11 @@ use super::*;
 
 /// Commands of `ctl`, and the feature level of their last option.
 const OPTIONS: &[(u32, &str)] = &[
-    (1, "vm create vm2 --image probe --label a=b"),
-    (1, "vm create vm2 --image probe --priority high"),
-    (1, "vm create vm2 --image probe --apart vm1"),
-    (2, "vm create vm2 --disk root --boot uefi"),
-    (2, "vm create vm2 --image probe --boot-order disk"),
-    (2, "vm create vm2 --image probe --boot-once disk"),
-    (2, "vm create vm2 --image probe --cdrom cd"),
-    (3, "vm create vm2 --image probe --boot-order network"),
-    (3, "vm create vm2 --image probe --autostart"),
-    (3, "vm create vm2 --image probe --max-vcpus 4"),
-    (3, "vm create vm2 --image probe --allow-postcopy"),
     (3, "vm set vm1 --no-autostart"),
-    (3, "vm set vm1 --no-postcopy"),
-    (3, "vm set vm1 --boot-disk root"),
-    (3, "vm set vm1 --no-max-vcpus"),
-    (3, "vm set vm1 --guest-agent off"),
-    (3, "vm set vm1 --boot-once network"),
-    (3, "vm snapshot create vm1 --no-wait --disks-only"),
-    (3, "vm connect vm1 22 --tcp"),
+    (3, "network create net --nat"),
     (5, "vm set vm1 --protect"),
     (5, "vm set vm1 --no-protect"),
     (5, "vm snapshot restore vm1 s1 --disks-only"),
-    (1, "network create net --allow-vlan-tags"),
-    (1, "network create net --allow-dhcp-server"),
-    (1, "network create net --bridge br0 --vlan 7"),
-    (1, "network create net --nat --no-isolate"),
-    (3, "network create net --nat"),
-    (3, "network create net --nat --isolate"),
-    (3, "network create net --nat --floating-address 192.0.2.9"),
-    (3, "network set net --no-isolate"),
-    (3, "network set net --reachable 192.0.2.0/24"),
-    (3, "network set net --no-resolve-names"),
-    (3, "host drain host1 --with-data"),
-    (3, "host remove host1 --keep-record"),
-    (3, "host remove host1 --abandon-data"),
-    (2, "migrate vm1 host1 --dry-run --pool fast"),
-    (3, "volume create data --size 1G --team team=web"),
-    (
-        3,
-        "pool add ceph --ceph /c --keyring /k --rbd-pool vms --namespace a",
-    ),
-    (
-        3,
-        "pool add ceph --ceph /c --keyring /k --rbd-pool vms --data-pool a",
-    ),
 ];
 
 fn assert_ctl_refuses_newer_options(cluster: &Cluster) {
@@ -71,21 +31,9 @@ fn assert_ctl_refuses_newer_options(cluster: &Cluster) {
 
 fn assert_follower_refuses_newer_fields(client: &Client, follower: usize) {
     let check = |sample: &Sample| {
-        // A rule for its value gives this field level 3 in a request.
-        let level = if sample.path == "volume.kept_for" {
-            3
-        } else {
-            sample.level
-        };
-        let is_newer = level > released_level();
+        let is_newer = sample.level > released_level();
         let method = format!("Controller/{}", sample.root);
-        let answer = await_some("the follower's answer", || {
-            match client.send_encoded(follower, &method, sample.bytes) {
-                // At level 0 a refusal comes only a second before the call's time limit.
-                Err(fault) if is_newer && fault.code == Code::NoLeader => Err(format!("{sample:?}: {fault}")),
-                answer => Ok(answer),
-            }
-        });
+        let answer = client.send_encoded(follower, &method, sample.bytes);
         let is_refused = answer.as_ref().is_err_and(|fault| {
             fault.code == Code::ProtocolVersion && fault.message.contains("needs feature level")
         });
@@ -96,8 +44,7 @@ fn assert_follower_refuses_newer_fields(client: &Client, follower: usize) {
         !sample.is_hint && !["Command", "ConnectPort", "NoteImport"].contains(&sample.root)
     };
     let requests = Vec::from_iter(samples().iter().filter(is_forwarded));
-    assert!(requests.iter().any(|sample| sample.path == "keep_record"));
-    // At level 0 each refusal takes seconds.
+    assert!(requests.iter().any(|sample| sample.level > released_level()));
     for together in requests.chunks(16) {
         std::thread::scope(|scope| {
             for sample in together {

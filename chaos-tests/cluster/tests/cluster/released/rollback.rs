@@ -28,21 +28,6 @@ fn assert_held(cluster: &Cluster) {
     );
 }
 
-/// Holds the feature level, and returns whether the release can do that.
-fn hold_level(cluster: &Cluster) -> bool {
-    if released_level() == 0 {
-        // The first release cannot store a hold, and `ctl` must not pretend otherwise.
-        let held = cluster
-            .ctl()
-            .args(["cluster", "set", "--feature-level", "hold"])
-            .output();
-        assert!(!held.expect("ctl starts").status.success());
-        return false;
-    }
-    set_feature_level(cluster, "hold");
-    true
-}
-
 #[test]
 fn controllers_without_hosts_keep_their_state_through_a_rollback() {
     if !require(&CLUSTER_NEEDS) {
@@ -50,9 +35,7 @@ fn controllers_without_hosts_keep_their_state_through_a_rollback() {
     }
     let (released, own) = programs();
     let mut cluster = start(&released, 0);
-    if !hold_level(&cluster) {
-        return;
-    }
+    set_feature_level(&cluster, "hold");
     let mut names = Vec::new();
     let mut create_networks = |cluster: &Cluster| {
         for _ in 0..SNAPSHOT_EVERY / 2 {
@@ -86,9 +69,7 @@ fn controllers_are_rolled_back_while_the_feature_level_is_held() {
     let (released, own) = programs();
     let mut cluster = start(&released, HOSTS);
     let mut console = boot(&cluster, 1, STEADY);
-    if !hold_level(&cluster) {
-        return;
-    }
+    set_feature_level(&cluster, "hold");
     let mut migrate = |cluster: &Cluster| move_on(cluster, std::slice::from_mut(&mut console));
 
     install_controllers(&mut cluster, &own, CONTROLLERS, &mut migrate);

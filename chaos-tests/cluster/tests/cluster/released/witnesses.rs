@@ -1,7 +1,4 @@
-//! Witnesses become or stay active under guests that were started by the released version.
-
-use drover_proto::v1::HostState;
-use drover_state::levels::WITNESSES;
+//! Witnesses stay active under guests that were started by the released version.
 
 use super::*;
 use crate::witnesses::{Undisturbed, assert_run_on, boot_pinned, kill_controllers, start_controllers};
@@ -9,13 +6,7 @@ use crate::witnesses::{Undisturbed, assert_run_on, boot_pinned, kill_controllers
 /// The host whose agent is upgraded last.
 const LAST: usize = HOSTS - 1;
 
-/// Restarts the cluster's `count` controllers in turn with this version.
-pub(super) fn upgrade_controllers(cluster: &mut Cluster, count: usize) {
-    install_controllers(cluster, &programs().1, count, |_| {});
-    await_newest_level(&cluster.client);
-}
-
-/// Starts a host's agent of this version, and waits until it has replaced the released keeper, if there is one.
+/// Starts a host's agent of this version, and waits until it has replaced the released keeper.
 fn start_upgraded(cluster: &mut Cluster, host: usize, vmm: &[u8]) {
     let released = cluster.keepers(host);
     cluster.install_vmm(host, vmm);
@@ -27,18 +18,6 @@ fn start_upgraded(cluster: &mut Cluster, host: usize, vmm: &[u8]) {
         }
     });
     cluster.await_ready();
-}
-
-/// The host's lease ends with its agent.
-fn kill_agent_without_keeper(cluster: &mut Cluster) {
-    assert!(cluster.keepers(LAST).is_empty());
-    cluster.kill_agent(LAST);
-    let host = cluster.await_host(LAST, "down", |host| host.state() == HostState::Down);
-    assert!(
-        host.terms.iter().all(|terms| terms.witnesses.is_empty()),
-        "{host:?}"
-    );
-    cluster.await_frozen(LAST, OTHER);
 }
 
 /// The released keeper extends the lease through witnesses of this version.
@@ -60,19 +39,16 @@ fn guests_in_released_vmms_run_on_without_controllers_after_the_upgrade() {
     let vmms = |cluster: &Cluster| find("drover-vmm", cluster.scratch());
     let released_vmms = vmms(&cluster);
 
-    upgrade_controllers(&mut cluster, CONTROLLERS);
+    install_controllers(&mut cluster, &own, CONTROLLERS, |_| {});
+    await_newest_level(&cluster.client);
     let vmm = fs::read(own.join("drover-vmm")).expect("it was built");
     for host in 0..LAST {
         cluster.kill_agent(host);
         start_upgraded(&mut cluster, host, &vmm);
     }
-    let has_keepers = released_level() >= WITNESSES;
-    cluster.await_witnesses_of(if has_keepers { &[0, 1, LAST] } else { &[0, 1] });
+    cluster.await_witnesses();
     let first = Undisturbed::from_now_on(&cluster, VM);
-    match has_keepers {
-        true => kill_agent_with_keeper(&mut cluster),
-        false => kill_agent_without_keeper(&mut cluster),
-    }
+    kill_agent_with_keeper(&mut cluster);
     start_upgraded(&mut cluster, LAST, &vmm);
     assert_eq!(cluster.await_runs_exactly_once(OTHER), (LAST, 1));
     cluster.await_witnesses();
