@@ -47,13 +47,7 @@ pub fn hello() -> Hello {
         cpu_vendor: String::new(),
         streams: 0,
         plaintext: false,
-        // Leave out these features, because the corpus was recorded without them.
-        features: feature::ALL
-            & !(feature::PAGE_LISTS
-                | feature::RECONNECT
-                | feature::EARLY_DISCARD
-                | feature::EARLY_STATE
-                | feature::OVERLAPPING_ROUNDS),
+        features: feature::ALL,
         local: false,
     }
 }

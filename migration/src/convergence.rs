@@ -190,15 +190,6 @@ impl Costs {
         }
     }
 
-    /// Takes the round trip out of a measured state time, since [`expected_blackout`] adds it. `own`: this VM's own
-    /// estimate, which contains no round trip.
-    pub(crate) fn without_round_trip(self, round_trip: Duration, own: Duration) -> Self {
-        Self {
-            state: self.state.saturating_sub(round_trip).max(own),
-            ..self
-        }
-    }
-
     /// Adds the time to fetch the dirty log, which is done once more in the blackout and grows with the guest's memory.
     #[must_use]
     pub fn with_fetch_time(self, fetch: Duration) -> Self {

@@ -258,8 +258,8 @@ struct Simulation<'a> {
 }
 
 /// Simulates the migration without deferring pages. Runs at most [`ROUNDS_MAX`] rounds for any input.
-pub fn simulate(input: &ForecastInput, intent: &Intent) -> Estimate {
-    simulate_with(input, intent, Assumptions::cautious(ROUND_TRIP_MIN))
+pub fn simulate(input: &ForecastInput, intent: &Intent, round_trip: Duration) -> Estimate {
+    simulate_with(input, intent, Assumptions::cautious(round_trip))
 }
 
 fn simulate_with(input: &ForecastInput, intent: &Intent, assumptions: Assumptions) -> Estimate {
@@ -492,7 +492,7 @@ fn millis(length: Duration) -> u64 {
 /// The estimate with deferral if pre-copy converges both with and without deferral; otherwise the cautious estimate.
 fn likely_estimate(input: &ForecastInput, intent: &Intent, round_trip: Duration) -> Estimate {
     let converges = |estimate: &Estimate| estimate.ended.is_ok() && estimate.post_copy.is_none();
-    let cautious = simulate_with(input, intent, Assumptions::cautious(round_trip));
+    let cautious = simulate(input, intent, round_trip);
     let usual = simulate_with(input, intent, Assumptions::usual(round_trip));
     if converges(&cautious) && converges(&usual) {
         usual

@@ -16,7 +16,7 @@ pub const STREAMS_MAX: u32 = 32;
 pub const TOKEN_BYTES: usize = 32;
 
 /// Optional features within a protocol version, one bit each. The source offers features, and the target accepts those
-/// that it supports. Only accepted features are used.
+/// that it supports. Only accepted features are used. A peer that lacks one of [`feature::REQUIRED`] is refused.
 pub mod feature {
     /// A page may be sent for the first time after round 1. The target checks for completeness at the end.
     pub const LATE_PAGES: u32 = 1;
@@ -44,7 +44,9 @@ pub mod feature {
     /// and the zeroes at the end of each XSAVE area. Offered only for a VM that can do so.
     pub const CPU_DESCRIPTION: u32 = 1 << 19;
     /// All features of this build for transferring memory and state.
-    pub const ALL: u32 = LATE_PAGES | ALL_POST_COPY | PAGE_LISTS | ENCODED | EARLY_STATE | OVERLAPPING_ROUNDS;
+    pub const ALL: u32 = REQUIRED | ALL_POST_COPY | ENCODED;
+    /// The features that every VMM since 0.3.0 offers and accepts. All older ones lack [`OVERLAPPING_ROUNDS`].
+    pub const REQUIRED: u32 = LATE_PAGES | PAGE_LISTS | EARLY_STATE | OVERLAPPING_ROUNDS;
     /// Pages may come compressed with LZ4.
     pub const LZ4: u32 = 16;
     /// Pages may come compressed with Zstandard.
@@ -127,6 +129,11 @@ pub struct Negotiated {
 /// Checks the source's hello; returns the negotiated parameters.
 pub fn check(hello: &Hello, expected: &Expected) -> Result<Negotiated, ApiError> {
     let version = negotiate(expected.versions.clone(), hello.version_min..=hello.version_max)?;
+    check_required(
+        hello.features,
+        "source",
+        "stop and start the VM, so that it gets the installed VMM",
+    )?;
     same(Code::Denied, "migration", &hello.migration, &expected.migration)?;
     same(Code::Denied, "vm", &hello.vm, &expected.vm)?;
     same(Code::Denied, "from_host", &hello.from_host, &expected.from_host)?;
@@ -175,7 +182,7 @@ pub fn check(hello: &Hello, expected: &Expected) -> Result<Negotiated, ApiError>
         &hello.cpu_profile,
         &expected.cpu_profile,
     )?;
-    // Skip the check for older sources, which report no vendor, and for upgrades, which stay on their host.
+    // Skip the check for a guest without a known vendor, and for upgrades, which stay on their host.
     if !hello.local && !hello.cpu_vendor.is_empty() && !can_go_on(&hello.cpu_vendor, &expected.cpu_vendor) {
         return Err(refused(
             "cpu_vendor",
@@ -294,6 +301,11 @@ pub fn check_ack(ack: &HelloAck, hello: &Hello) -> Result<Negotiated, ApiError> 
             ack.features, hello.features
         )));
     }
+    check_required(
+        ack.features,
+        "target",
+        "upgrade its host, or choose another target",
+    )?;
     Ok(Negotiated {
         version: ack.version,
         streams: ack.streams,
@@ -301,6 +313,14 @@ pub fn check_ack(ack: &HelloAck, hello: &Hello) -> Result<Negotiated, ApiError> 
         features: ack.features,
         local: hello.local,
     })
+}
+
+fn check_required(features: u32, peer: &str, remedy: &str) -> Result<(), ApiError> {
+    if features & feature::REQUIRED == feature::REQUIRED {
+        return Ok(());
+    }
+    let message = format!("the {peer}'s VMM is too old, expected version 0.3.0 or newer: {remedy}");
+    Err(ApiError::new(Code::ProtocolVersion, message))
 }
 
 fn same(code: Code, field: &str, found: &str, due: &str) -> Result<(), ApiError> {
@@ -423,6 +443,29 @@ mod tests {
     }
 
     #[test]
+    fn a_peer_from_before_the_previous_release_is_refused_with_a_remedy() {
+        let features = feature::ALL & !feature::OVERLAPPING_ROUNDS;
+        let ack = HelloAck {
+            version: 2,
+            features,
+            ..HelloAck::default()
+        };
+        for (outcome, remedy) in [
+            (
+                check(&Hello { features, ..hello() }, &expected()),
+                "stop and start the VM",
+            ),
+            (check_ack(&ack, &hello()), "upgrade its host"),
+        ] {
+            let fault = outcome.unwrap_err();
+            assert!(
+                fault.code == Code::ProtocolVersion && fault.message.contains(remedy),
+                "{fault}"
+            );
+        }
+    }
+
+    #[test]
     fn pages_are_unencrypted_only_if_both_sides_are_configured_so() {
         let wants = Hello {
             plaintext: true,
@@ -469,7 +512,7 @@ mod tests {
             version,
             streams,
             token: vec![1; token],
-            features: 0,
+            features: feature::REQUIRED,
             ..HelloAck::default()
         };
         assert_eq!(check_ack(&ack(2, 3, TOKEN_BYTES), &hello()).unwrap().streams, 3);

@@ -268,7 +268,7 @@ fn rewrite_largest_guest() {
         event = match action {
             Action::Receive if peeks == 0 => Event::Received(Message::HelloAck(HelloAck {
                 version: *VERSIONS.end(),
-                features: feature::LATE_PAGES,
+                features: feature::REQUIRED,
                 ..HelloAck::default()
             })),
             Action::Receive => Event::Received(Message::RoundAck(RoundAck { round: 1 })),

@@ -5,6 +5,10 @@ use super::*;
 
 const MIB: u64 = 1 << 20;
 
+fn simulate(input: &ForecastInput, intent: &Intent) -> Estimate {
+    super::simulate(input, intent, ROUND_TRIP_MIN)
+}
+
 fn ms(ms: u64) -> Duration {
     Duration::from_millis(ms)
 }

@@ -124,8 +124,6 @@ pub enum Action {
         count: u32,
         /// The token from the target's `HelloAck`.
         token: Vec<u8>,
-        /// Whether the target accepts `PageList` frames on the streams.
-        page_lists: bool,
     },
     /// Enable the page encodings that the target supports.
     Encode {

@@ -169,7 +169,7 @@ pub fn run<S: Stream>(
             described_costs,
             must_describe_cpu: false,
         };
-        let outcome = driver.drive(SourceProtocol::new(config).with_own_state_time(costs.state));
+        let outcome = driver.drive(SourceProtocol::new(config));
         if driver.logging && matches!(outcome, Outcome::FailedRunning(_)) {
             vm.stop_dirty_log();
         }
@@ -346,12 +346,8 @@ impl<'env, S: Stream + 'env> Driver<'_, 'env, S> {
                     self.origin,
                 ));
             }
-            Action::OpenStreams {
-                count,
-                token,
-                page_lists,
-            } => {
-                let opened = self.open_streams(count, &token, page_lists);
+            Action::OpenStreams { count, token } => {
+                let opened = self.open_streams(count, &token);
                 return Some(opened.map_or_else(Event::from, |()| Event::StreamsOpen));
             }
             Action::SendBatch { round, runs, capped } => {
@@ -491,7 +487,7 @@ impl<'env, S: Stream + 'env> Driver<'_, 'env, S> {
         }
     }
 
-    fn open_streams(&mut self, count: u32, token: &[u8], page_lists: bool) -> Result<(), StreamError> {
+    fn open_streams(&mut self, count: u32, token: &[u8]) -> Result<(), StreamError> {
         let kind = ConnectionKind::Pages {
             plaintext: self.plaintext,
         };
@@ -505,7 +501,7 @@ impl<'env, S: Stream + 'env> Driver<'_, 'env, S> {
             let stats = self.pool.stats(index);
             let stream = FramedStream::new(stream.into_stream(), self.idle_timeout, stats)?;
             self.pool
-                .spawn_worker(self.scope, PageSender::for_page_stream(stream, stats, page_lists))?;
+                .spawn_worker(self.scope, PageSender::for_page_stream(stream, stats))?;
         }
         self.streams = count;
         self.tuner.set_open(count);

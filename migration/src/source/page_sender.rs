@@ -67,12 +67,12 @@ pub(super) struct PageSender<'c, S> {
     compressor: Compressor,
     /// Whether pages may be sent without a checksum.
     without_crc: bool,
-    /// Whether the target accepts `PageList` frames.
+    /// Whether the stream may carry `PageList` frames.
     page_lists: bool,
 }
 
 impl<'c, S: Stream> PageSender<'c, S> {
-    /// Creates a sender for the control channel, using only frames that version 1 peers can read.
+    /// Creates a sender for the control channel.
     pub fn for_control_channel(stream: FramedStream<'c, S>, stats: &'c StreamStats<'c>) -> Self {
         Self {
             stream,
@@ -85,14 +85,10 @@ impl<'c, S: Stream> PageSender<'c, S> {
     }
 
     /// Creates a sender for a page stream.
-    pub fn for_page_stream(
-        stream: FramedStream<'c, S>,
-        stats: &'c StreamStats<'c>,
-        page_lists: bool,
-    ) -> Self {
+    pub fn for_page_stream(stream: FramedStream<'c, S>, stats: &'c StreamStats<'c>) -> Self {
         Self {
             without_crc: stream.has_integrity(),
-            page_lists,
+            page_lists: true,
             stream,
             stats,
             batch: Batch::default(),

@@ -108,18 +108,12 @@ enum State {
 #[derive(Debug)]
 pub struct SourceProtocol {
     config: Config,
-    /// See [`SourceProtocol::with_own_state_time`].
-    own_state_time: Duration,
     state: State,
     /// Number of page streams.
     streams: u32,
     connected_at: Duration,
     /// The pages that still have to be sent to the target.
     queue: PageQueue,
-    /// Whether pages may also be deferred in the first round.
-    allows_late_pages: bool,
-    /// See [`feature::EARLY_STATE`].
-    allows_early_state: bool,
     peeked_at: Duration,
     peek_interval: Duration,
     round: u32,
@@ -175,11 +169,8 @@ impl SourceProtocol {
         let pages_to_send = if config.hello.local { 0 } else { config.total_pages };
         Self {
             queue: PageQueue::full(pages_to_send, config.drop_deferred),
-            allows_late_pages: false,
-            allows_early_state: false,
             peeked_at: Duration::ZERO,
             peek_interval: PEEK_INTERVAL_MIN,
-            own_state_time: config.costs.state,
             config,
             state: State::New,
             streams: 0,
@@ -215,17 +206,8 @@ impl SourceProtocol {
         }
     }
 
-    /// Sets the VM's own estimate of the state time. A longer one in the configuration was measured by earlier
-    /// migrations and contains a round trip, which then is not counted twice.
-    #[must_use]
-    pub fn with_own_state_time(mut self, time: Duration) -> Self {
-        self.own_state_time = time;
-        self
-    }
-
     /// Replaces the VM's own estimate of the costs. Called before the `HelloAck` is handled.
     pub(super) fn set_costs(&mut self, own: Costs, options: &MigrationOptions) {
-        self.own_state_time = own.state;
         self.config.costs = own.with_measured_times(options);
     }
 
@@ -355,15 +337,8 @@ impl SourceProtocol {
     pub fn sample(&self, now: Duration) -> Sample {
         let [round_trip, fetch_time] = [self.round_trip, self.fetch_time].map(Option::unwrap_or_default);
         let costs = self.config.costs.with_fetch_time(fetch_time);
-        // The stop rule counts two round trips, and one of them is the wait for the last acknowledgement.
-        let (round_trip, costs) = if self.allows_early_state {
-            (round_trip / 2, costs)
-        } else {
-            (
-                round_trip,
-                costs.without_round_trip(round_trip, self.own_state_time),
-            )
-        };
+        // The stop rule counts two round trips, but the state does not wait for the last acknowledgement.
+        let round_trip = round_trip / 2;
         Sample {
             round: self.round,
             elapsed: now.saturating_sub(self.connected_at),
@@ -395,21 +370,15 @@ impl SourceProtocol {
 
     fn on_hello_ack(&mut self, agreed: Negotiated, ack: HelloAck) -> Vec<Action> {
         self.streams = agreed.streams;
-        self.allows_late_pages = agreed.features & feature::LATE_PAGES != 0;
-        self.allows_early_state = agreed.features & feature::EARLY_STATE != 0;
         let can_post_copy = agreed.features & feature::POST_COPY != 0 && agreed.streams > 0;
         if self.config.intent.post_copy && !can_post_copy {
             let why = match (agreed.streams, ack.post_copy_unavailable) {
                 (0, _) => "the target accepts no page streams".to_owned(),
-                (_, reported) if reported.is_empty() => {
-                    "the target's VMM does not support it: upgrade its host".to_owned()
-                }
                 (_, reported) => reported,
             };
             self.post_copy_unavailable = Some(why);
         }
         self.config.intent.post_copy &= can_post_copy;
-        self.overlap = overlap::Overlap::new(agreed);
         self.discards = discard::Discards::new(agreed.features);
         self.link = reconnect::Link::new(agreed.features, &ack.token);
         let mut actions = Vec::new();
@@ -426,7 +395,6 @@ impl SourceProtocol {
                 [Action::OpenStreams {
                     count,
                     token: ack.token,
-                    page_lists: agreed.features & feature::PAGE_LISTS != 0,
                 }],
             ),
         });
@@ -576,11 +544,9 @@ impl SourceProtocol {
         actions
     }
 
-    /// Whether to check which pages of the round were rewritten. In the first round only if the target does not
-    /// require every page in it.
+    /// Whether to check which pages of the round were rewritten.
     fn should_peek_dirty(&self, now: Duration) -> bool {
-        (self.round > 1 || self.allows_late_pages)
-            && self.queue.left_in_round() > 0
+        self.queue.left_in_round() > 0
             && now.saturating_sub(self.round_began) >= PEEK_DELAY
             && now.saturating_sub(self.peeked_at) >= self.peek_interval
     }

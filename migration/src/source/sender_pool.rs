@@ -381,11 +381,8 @@ mod tests {
             let _peers = [0, 1].map(|index| {
                 let (near, far) = UnixStream::pair().unwrap();
                 let stream = FramedStream::new(near, IDLE_TIMEOUT, &control).unwrap();
-                pool.spawn_worker(
-                    scope,
-                    PageSender::for_page_stream(stream, stats.get(index), false),
-                )
-                .unwrap();
+                pool.spawn_worker(scope, PageSender::for_page_stream(stream, stats.get(index)))
+                    .unwrap();
                 far
             });
             let rounds = [(1, 1), (2, 2), (3, 1)].map(send_round);

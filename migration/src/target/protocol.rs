@@ -271,11 +271,7 @@ impl TargetProtocol {
                     CpuDescription::default(),
                 ))])
             }
-            (State::Receiving, Frame::Message(Message::Padding(_)))
-                if self.has_feature(feature::EARLY_STATE) =>
-            {
-                Ok(Vec::new())
-            }
+            (State::Receiving, Frame::Message(Message::Padding(_))) => Ok(Vec::new()),
             (state, frame) => Err(bad_frame(format!(
                 "the source sent {:?} while the target was {state:?}",
                 frame.kind()
@@ -386,9 +382,7 @@ impl TargetProtocol {
 
     /// Whether a frame from this page stream belongs to the next round, and must wait until the current one is over.
     pub(super) fn is_stream_ahead(&self, stream: u32) -> bool {
-        self.state == State::Receiving
-            && self.has_feature(feature::OVERLAPPING_ROUNDS)
-            && self.streams_ended & 1_u32.checked_shl(stream).unwrap_or(0) != 0
+        self.state == State::Receiving && self.streams_ended & 1_u32.checked_shl(stream).unwrap_or(0) != 0
     }
 
     /// A page stream has failed. Returns whether the migration continues: in a post-copy the rest is requested over
@@ -587,8 +581,7 @@ impl TargetProtocol {
             Some(missing) if post_copy => self.covered.absent_except(missing),
             _ => self.covered.absent(),
         };
-        let allows_late_pages = self.has_feature(feature::LATE_PAGES) && !end.last;
-        if !allows_late_pages && absent > 0 {
+        if end.last && absent > 0 {
             return Err(ApiError::new(
                 Code::DigestMismatch,
                 format!(
@@ -611,14 +604,10 @@ impl TargetProtocol {
             self.state = State::RegisteringMissing;
             return Ok(vec![Action::RegisterMissing(missing.clone())]);
         }
-        let ack = Action::Send(Message::RoundAck(RoundAck { round: end.round }));
         if end.last {
             self.state = State::AwaitingDevices;
-            let is_early = self.has_feature(feature::EARLY_STATE);
-            self.times.last_pages_written(now, is_early);
-            let mut actions = Vec::from_iter((!is_early).then_some(ack));
-            actions.push(Action::PausePoint("target.after_last_pages"));
-            return Ok(actions);
+            self.times.last_pages_written(now, true);
+            return Ok(vec![Action::PausePoint("target.after_last_pages")]);
         }
         self.times.acknowledged(now);
         self.round += 1;
@@ -627,7 +616,7 @@ impl TargetProtocol {
         // The point precedes the acknowledgement, after which the source could pause and send its state unanswered.
         Ok(vec![
             Action::PausePoint("target.round_end"),
-            ack,
+            Action::Send(Message::RoundAck(RoundAck { round: end.round })),
             self.report(now, MigrationPhase::PreCopy),
         ])
     }

@@ -11,6 +11,7 @@ use drover_migration::codec::{
 use drover_migration::digest::{Totals, digest};
 use drover_migration::encode::cache::Cache;
 use drover_migration::encode::compress::{Compressor, Method};
+use drover_migration::handshake::feature;
 use drover_proto::{ApiError, Code};
 use proptest::prelude::*;
 
@@ -136,6 +137,7 @@ fn seeds() -> BTreeMap<&'static str, Vec<u8>> {
     let ack = |round| Message::RoundAck(RoundAck { round });
     let hello_ack = Message::HelloAck(HelloAck {
         version: 2,
+        features: feature::REQUIRED,
         ..HelloAck::default()
     });
     let totals = Totals {
@@ -156,7 +158,7 @@ fn seeds() -> BTreeMap<&'static str, Vec<u8>> {
         ("migration-cut", whole[..whole.len() - 7].to_vec()),
         (
             "answers",
-            stream(&[hello_ack.clone(), ack(1), ack(2), Message::Ready(ready)], 0),
+            stream(&[hello_ack.clone(), ack(1), Message::Ready(ready)], 0),
         ),
         ("answers-wrong-round", stream(&[hello_ack.clone(), ack(7)], 0)),
         (

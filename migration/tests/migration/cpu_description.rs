@@ -55,12 +55,13 @@ fn a_cpu_that_the_target_refuses_ends_the_migration_without_a_pause() {
 }
 
 #[test]
-fn an_older_target_gets_no_description_and_the_costs_of_the_whole_state_apply() {
+fn without_an_agreed_description_the_costs_of_the_whole_state_apply() {
     for (whole_state_time, code) in [(TOO_LONG, Code::NoConvergence), (Duration::ZERO, Code::LinkLost)] {
-        // The target agrees to no feature, and says nothing after that.
+        // The target agrees to no optional feature, and says nothing after that.
         let (stream, mut target) = UnixStream::pair().unwrap();
         let ack = Message::HelloAck(HelloAck {
             version: 2,
+            features: feature::REQUIRED,
             ..HelloAck::default()
         });
         let mut frame = Vec::new();
@@ -83,7 +84,7 @@ fn an_upgrade_whose_description_or_changed_blocks_are_refused_reports_that_the_v
         let (stream, mut target) = UnixStream::pair().unwrap();
         let ack = Message::HelloAck(HelloAck {
             version: 2,
-            features,
+            features: features | feature::REQUIRED,
             ..HelloAck::default()
         });
         let refusal = Message::Refusal(Refusal::from(&ApiError::new(Code::BadState, "refused")));

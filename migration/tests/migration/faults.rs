@@ -12,6 +12,7 @@ use std::time::Duration;
 use drover_migration::Control;
 use drover_migration::codec::{Frame, HelloAck, Message, Ready, RoundAck};
 use drover_migration::handshake::TOKEN_BYTES;
+use drover_migration::handshake::feature;
 use drover_migration::source::{self, Outcome};
 use drover_migration::target;
 use drover_migration::transport::{FramedStream, IDLE_TIMEOUT, StreamError};
@@ -337,6 +338,7 @@ fn agrees(streams: u32) -> Message {
         version: 2,
         streams,
         token: vec![7; TOKEN_BYTES],
+        features: feature::REQUIRED,
         ..HelloAck::default()
     })
 }
@@ -349,7 +351,7 @@ fn ack(round: u32) -> Message {
 fn honest(message: &Message) -> Vec<Message> {
     match message {
         Message::Hello(_) => vec![agrees(0)],
-        Message::RoundEnd(end) => vec![ack(end.round)],
+        Message::RoundEnd(end) if !end.last => vec![ack(end.round)],
         _ => Vec::new(),
     }
 }
@@ -405,7 +407,7 @@ fn each_invalid_target_reply_fails_with_the_expected_code() {
     let everything_at_once: Lie = |message| match message {
         Message::Hello(_) => {
             let ready = Message::Ready(Ready::default());
-            vec![agrees(0), ack(1), ack(2), ready]
+            vec![agrees(0), ack(1), ready]
         }
         _ => Vec::new(),
     };

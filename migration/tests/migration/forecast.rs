@@ -8,6 +8,7 @@ use drover_migration::codec::{Hello, HelloAck, Message, Run};
 use drover_migration::convergence::{Costs, Intent};
 use drover_migration::forecast::{ForecastInput, Threads, Window, WorkingSet, simulate};
 use drover_migration::handshake::VERSIONS;
+use drover_migration::handshake::feature;
 use drover_migration::source::{Action, Config, Event, Outcome, Sent, SourceProtocol};
 use drover_migration::vm::{PAGE_SIZE, PageSet};
 use drover_proto::Code;
@@ -15,7 +16,7 @@ use proptest::prelude::*;
 
 const MIB: u64 = 1 << 20;
 const PAGE: u64 = PAGE_SIZE as u64;
-const ROUND_TRIP: Duration = Duration::from_micros(500);
+const ROUND_TRIP: Duration = Duration::from_millis(1);
 
 /// A migration's outcome: error code, time until the pause or abort, number of rounds, and highest throttle.
 #[derive(Debug, PartialEq, Eq)]
@@ -32,6 +33,7 @@ fn go(input: &ForecastInput, intent: Intent) -> Went {
         hello: Hello {
             version_min: *VERSIONS.start(),
             version_max: *VERSIONS.end(),
+            features: feature::REQUIRED,
             ..Hello::default()
         },
         total_pages: pages,
@@ -65,6 +67,7 @@ fn go(input: &ForecastInput, intent: Intent) -> Went {
                         }
                         _ => Message::HelloAck(HelloAck {
                             version: *VERSIONS.end(),
+                            features: feature::REQUIRED,
                             ..HelloAck::default()
                         }),
                     }));
@@ -143,7 +146,7 @@ proptest! {
             costs: Costs::default(),
         };
         let intent = Intent { max_downtime: Duration::from_millis(max_downtime), max_throttle, ..Intent::default() };
-        let (told, went) = (simulate(&input, &intent), go(&input, intent));
+        let (told, went) = (simulate(&input, &intent, ROUND_TRIP), go(&input, intent));
         prop_assert_eq!(told.ended.as_ref().map_err(|fault| fault.code).copied(), went.ended);
         let before_pause = if went.ended.is_ok() { told.total - told.blackout } else { told.total };
         prop_assert_eq!((before_pause, told.rounds, told.throttle), (went.took, went.rounds, went.throttle));

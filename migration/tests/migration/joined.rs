@@ -106,7 +106,7 @@ fn plans() -> impl Strategy<Value = Plan> {
         0_usize..120,
         prop::sample::select(vec![LINK_BYTES_PER_S, SLOW_LINK_BYTES_PER_S]),
         prop::sample::select(vec![Look::Nothing, Look::All, Look::AllTaken]),
-        prop::sample::select(vec![0, feature::LATE_PAGES, feature::ENCODED, feature::ALL]),
+        prop::sample::select(vec![feature::REQUIRED, feature::ALL]),
     )
         .prop_map(
             |(
@@ -922,15 +922,10 @@ fn pages_rewritten_before_they_are_sent_are_not_sent_twice() {
         };
         done.receipt.pages + done.receipt.zero_pages
     };
-    let [mut never, mut later, mut always] = [0; 3];
+    let [mut never, mut always] = [0; 2];
     for plan in rewriting(30) {
         never += sent(Plan {
             look: Look::Nothing,
-            ..plan.clone()
-        });
-        // An older target requires all pages in the first round.
-        later += sent(Plan {
-            features: feature::ENCODED,
             ..plan.clone()
         });
         always += sent(plan);
@@ -938,8 +933,8 @@ fn pages_rewritten_before_they_are_sent_are_not_sent_twice() {
     // Deferring a page changes the length of the rounds, and with it the number of short ones at the end.
     let noise = never / 100;
     assert!(
-        always + noise < later && later <= never + noise,
-        "{always} pages with all rounds, {later} without the first, {never} without looking"
+        always + noise < never,
+        "{always} pages with looking, {never} without looking"
     );
 }
 

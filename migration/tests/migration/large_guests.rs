@@ -24,7 +24,6 @@ use crate::post_copy_target::{hello, tell, waiting};
 const MIB: u64 = 256;
 /// The guest's memory is a hole from this page on.
 const USED: u64 = 1024 * MIB;
-const OVERLAP: u32 = feature::LATE_PAGES | feature::OVERLAPPING_ROUNDS;
 
 /// A migration at 1 GiB/s with a blackout limit of 100 ms, of a guest that writes only in the first round.
 #[derive(Clone, Copy)]
@@ -41,7 +40,7 @@ struct Scenario {
 
 const BUSY: Scenario = Scenario {
     pages: USED,
-    features: OVERLAP,
+    features: feature::REQUIRED,
     hot: 256 * MIB,
     late: 3,
     post_copy_at: "",
@@ -157,24 +156,17 @@ fn a_large_round_begins_before_the_previous_one_is_acknowledged() {
 }
 
 #[test]
-fn rounds_do_not_overlap_for_an_old_target_or_near_the_switchover() {
-    for scenario in [
-        Scenario {
-            features: feature::LATE_PAGES,
-            ..BUSY
-        },
-        Scenario {
-            hot: 66 * MIB,
-            ..BUSY
-        },
-    ] {
-        assert_eq!(scenario.run().0, "send end ack fetch resend end ack fetch");
-    }
+fn rounds_do_not_overlap_near_the_switchover() {
+    let scenario = Scenario {
+        hot: 66 * MIB,
+        ..BUSY
+    };
+    assert_eq!(scenario.run().0, "send end ack fetch resend end ack fetch");
 }
 
 #[test]
 fn every_acknowledgement_is_read_before_a_switch_to_post_copy() {
-    let features = OVERLAP | feature::POST_COPY;
+    let features = feature::REQUIRED | feature::POST_COPY;
     let steps = |post_copy_at| {
         Scenario {
             features,

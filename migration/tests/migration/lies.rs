@@ -112,7 +112,7 @@ fn the_cpu_is_described_exactly_once_and_only_if_that_was_agreed() {
     let description = || Message::CpuDescription(CpuDescription::default());
     let agreed = || {
         let mut target = Target::new();
-        let features = feature::CPU_DESCRIPTION;
+        let features = feature::REQUIRED | feature::CPU_DESCRIPTION;
         target
             .tell(Message::Hello(Hello { features, ..hello() }))
             .unwrap();
@@ -199,11 +199,10 @@ fn a_target_refuses_pages_that_lie_outside_memory_or_their_round() {
 }
 
 #[test]
-fn a_target_accepts_only_negotiated_and_valid_page_lists() {
-    let send = |features, on_stream: bool, round, first| {
+fn a_target_accepts_only_valid_page_lists() {
+    let send = |on_stream: bool, round, first| {
         let mut target = Target::new();
         let hello = Hello {
-            features,
             streams: u32::from(on_stream),
             ..hello()
         };
@@ -218,11 +217,10 @@ fn a_target_accepts_only_negotiated_and_valid_page_lists() {
             target.take(frame)
         }
     };
-    assert_eq!(send(feature::ALL, true, 1, PAGES - 2), Ok(()));
-    assert_eq!(code(send(feature::ALL, true, 1, PAGES - 1)), Code::BadFrame);
-    assert_eq!(code(send(feature::ALL, true, 2, 0)), Code::BadFrame);
-    assert_eq!(code(send(feature::ALL, false, 1, 0)), Code::BadFrame);
-    assert_eq!(code(send(feature::LATE_PAGES, true, 1, 0)), Code::BadFrame);
+    assert_eq!(send(true, 1, PAGES - 2), Ok(()));
+    assert_eq!(code(send(true, 1, PAGES - 1)), Code::BadFrame);
+    assert_eq!(code(send(true, 2, 0)), Code::BadFrame);
+    assert_eq!(code(send(false, 1, 0)), Code::BadFrame);
 }
 
 #[test]
@@ -259,19 +257,6 @@ fn a_target_refuses_counts_that_differ_from_the_received_pages() {
         code(hole.tell(round_end(2, 0, 5, true))),
         Code::DigestMismatch,
         "page 0 never came"
-    );
-    let mut older = Target::new();
-    older
-        .tell(Message::Hello(Hello {
-            features: 0,
-            ..hello()
-        }))
-        .unwrap();
-    older.zeros(1, 1, PAGES - 1).unwrap();
-    assert_eq!(
-        code(older.tell(round_end(1, 0, PAGES - 1, false))),
-        Code::DigestMismatch,
-        "a source that never said so may not leave a page for later"
     );
     let mut skipped = Target::greeted();
     skipped.zeros(1, 0, PAGES).unwrap();
@@ -345,6 +330,7 @@ fn source_after(answers: &[Message]) -> (source::SourceProtocol, Vec<source::Act
 fn hello_ack() -> Message {
     Message::HelloAck(HelloAck {
         version: 2,
+        features: feature::REQUIRED,
         ..HelloAck::default()
     })
 }
@@ -377,10 +363,9 @@ fn a_source_goes_through_its_states_in_order() {
         [Action::Send(round_end(1, 0, PAGES, false)), Action::Receive]
     );
     let (protocol, actions) = source_after(&[hello_ack(), ack(1)]);
-    assert_eq!(actions, [Action::Send(round_end(2, 0, 0, true)), Action::Receive]);
     assert!(protocol.has_paused());
-    let (_, actions) = source_after(&[hello_ack(), ack(1), ack(2)]);
     let [
+        Action::Send(last_round),
         Action::Send(Message::State(sent)),
         Action::PausePoint("source.after_state"),
         Action::Receive,
@@ -388,11 +373,12 @@ fn a_source_goes_through_its_states_in_order() {
     else {
         panic!("{actions:?}")
     };
+    assert_eq!(*last_round, round_end(2, 0, 0, true));
     assert_eq!(
         (sent.rounds, sent.zero_pages, sent.pause_us, sent.save_us),
         (2, PAGES, 50, 70)
     );
-    let (_, actions) = source_after(&[hello_ack(), ack(1), ack(2), ready()]);
+    let (_, actions) = source_after(&[hello_ack(), ack(1), ready()]);
     let [
         Action::PausePoint("source.ready_received"),
         Action::YieldCpu,
@@ -414,6 +400,7 @@ fn a_source_refuses_unexpected_answers_and_reports_whether_it_has_paused() {
     });
     let newer = Message::HelloAck(HelloAck {
         version: 9,
+        features: feature::REQUIRED,
         ..HelloAck::default()
     });
     let Message::Ready(truth) = ready() else {
@@ -425,7 +412,7 @@ fn a_source_refuses_unexpected_answers_and_reports_whether_it_has_paused() {
             zero_pages,
             ..truth.clone()
         });
-        (vec![hello_ack(), ack(1), ack(2), lie], Code::DigestMismatch, true)
+        (vec![hello_ack(), ack(1), lie], Code::DigestMismatch, true)
     };
     for (answers, code, paused) in [
         counted(1, PAGES),
@@ -437,10 +424,9 @@ fn a_source_refuses_unexpected_answers_and_reports_whether_it_has_paused() {
         (vec![hello_ack(), hello_ack()], Code::BadFrame, false),
         (vec![hello_ack(), ready()], Code::BadFrame, false),
         (vec![hello_ack(), ack(1), ack(1)], Code::BadFrame, true),
-        (vec![hello_ack(), ack(1), ready()], Code::BadFrame, true),
-        (vec![hello_ack(), ack(1), ack(2), ack(3)], Code::BadFrame, true),
+        (vec![hello_ack(), ack(1), ack(2)], Code::BadFrame, true),
         (
-            vec![hello_ack(), ack(1), ack(2), wrong_digest],
+            vec![hello_ack(), ack(1), wrong_digest],
             Code::DigestMismatch,
             true,
         ),

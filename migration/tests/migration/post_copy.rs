@@ -965,6 +965,7 @@ fn migrate_with(
         let target = scope.spawn(|| {
             let stream = accepted(&listener);
             let admit = |auth: &StreamAuth| admit(&listener, auth);
+            // Cancel the source after a failure, as its agent would.
             target::run(
                 target_vm,
                 stream,
@@ -972,6 +973,7 @@ fn migrate_with(
                 &target_params,
                 &target_control,
             )
+            .inspect_err(|_| source_control.cancel())
         });
         let outcome = source::run(source_vm, dial, &source_params, &source_control);
         // Unblock a target that is still waiting for a connection.

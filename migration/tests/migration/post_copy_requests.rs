@@ -251,7 +251,8 @@ fn with_ready_target(script: impl Fn(&mut Source<'_>, &FakeVm)) {
             [near, pages_near].map(|stream| FramedStream::new(stream, IDLE_TIMEOUT, &control).unwrap());
         pages.send(&STREAM_END).unwrap();
         for message in [
-            hello(feature::ALL, VM_PAGES, 1),
+            // The target must end with its connections.
+            hello(feature::ALL & !feature::RECONNECT, VM_PAGES, 1),
             discard_all(VM_PAGES),
             last_round(true, VM_PAGES),
             state(),

@@ -21,7 +21,7 @@ pub(crate) fn hello(features: u32, pages: u64, streams: u32) -> Message {
     let mut hello = source_params(1, false)
         .config(&layout(pages), pages, Costs::NONE)
         .hello;
-    (hello.streams, hello.features) = (streams, features);
+    (hello.streams, hello.features) = (streams, features | feature::REQUIRED);
     Message::Hello(hello)
 }
 

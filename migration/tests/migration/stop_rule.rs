@@ -28,7 +28,7 @@ fn protocol(options: MigrationOptions) -> SourceProtocol {
         state_bytes: 0,
         ..Costs::default()
     };
-    SourceProtocol::new(params.config(&layout(PAGES), PAGES, costs)).with_own_state_time(costs.state)
+    SourceProtocol::new(params.config(&layout(PAGES), PAGES, costs))
 }
 
 /// Returns the round after which the guest is paused, or the code of the abort. `fetch_ms`: the time of each fetch of
@@ -43,6 +43,7 @@ fn paused_after(mut protocol: SourceProtocol, round_trip_ms: u64, fetch_ms: &[u6
                 Event::Received(match round {
                     0 => Message::HelloAck(HelloAck {
                         version: *VERSIONS.end(),
+                        features: feature::REQUIRED,
                         ..HelloAck::default()
                     }),
                     _ => Message::RoundAck(RoundAck { round }),
@@ -84,18 +85,17 @@ fn blackout_estimate_does_not_double_count_the_round_trip() {
         state_us: 30_000,
         ..MigrationOptions::default()
     };
-    // Pause 2 ms, state 7.5 ms without its round trip, commit 10 ms, and two round trips.
-    assert_eq!(paused_after(protocol(options), 30, &[0]), Ok(1));
-    // The VM's own state estimate of 5 ms still counts.
+    // Pause 2 ms, state 37.5 ms, commit 10 ms, and one round trip.
+    assert_eq!(paused_after(protocol(options), 45, &[0]), Ok(1));
     assert_eq!(
-        paused_after(protocol(options), 42, &[0]),
+        paused_after(protocol(options), 55, &[0]),
         Err(Code::NoConvergence)
     );
 }
 
-/// The kinds of the messages that the source sends before each wait for an answer, up to Ready, to a target with
-/// `features` over a link with this round trip.
-fn flights(features: u32, round_trip: Duration) -> Vec<Vec<Kind>> {
+/// The kinds of the messages that the source sends before each wait for an answer, up to Ready, over
+/// a link with this round trip.
+fn flights(round_trip: Duration) -> Vec<Vec<Kind>> {
     let mut params = source_params(1, false);
     params.options.streams = 2;
     let costs = Costs {
@@ -123,7 +123,7 @@ fn flights(features: u32, round_trip: Duration) -> Vec<Vec<Kind>> {
                         version: *VERSIONS.end(),
                         streams: 2,
                         token: vec![7; TOKEN_BYTES],
-                        features,
+                        features: feature::REQUIRED,
                         ..HelloAck::default()
                     }),
                     round => Message::RoundAck(RoundAck { round }),
@@ -142,14 +142,13 @@ fn flights(features: u32, round_trip: Duration) -> Vec<Vec<Kind>> {
 }
 
 #[test]
-fn early_state_feature_sends_vm_state_before_the_last_ack() {
+fn source_sends_the_state_without_waiting_for_the_last_ack() {
     use Kind::{Hello, RoundEnd, State};
     let short = Duration::from_micros(100);
     assert_eq!(
-        flights(feature::EARLY_STATE, short),
+        flights(short),
         [vec![Hello], vec![RoundEnd], vec![RoundEnd, State]]
     );
-    assert_eq!(flights(0, short), [[Hello], [RoundEnd], [RoundEnd], [State]]);
 }
 
 #[test]
@@ -157,10 +156,9 @@ fn source_sends_padding_before_the_pause_on_a_high_latency_link() {
     use Kind::{Padding, RoundEnd, State};
     let long = Duration::from_millis(20);
     assert_eq!(
-        flights(feature::EARLY_STATE, long)[1..],
+        flights(long)[1..],
         [vec![Padding, Padding, Padding, RoundEnd], vec![RoundEnd, State]]
     );
-    assert!(!flights(0, long).concat().contains(&Padding));
 }
 
 #[test]
@@ -205,7 +203,7 @@ fn source_waits_for_an_ack_after_every_64_discard_frames() {
                     version: *VERSIONS.end(),
                     streams: 2,
                     token: vec![7; TOKEN_BYTES],
-                    features: feature::ALL_POST_COPY | feature::LATE_PAGES,
+                    features: feature::ALL_POST_COPY | feature::REQUIRED,
                     ..HelloAck::default()
                 }),
                 round => Message::RoundAck(RoundAck { round }),

@@ -51,10 +51,8 @@ pub(super) struct Discards {
 impl Discards {
     /// Creates the initial state for the negotiated `features`.
     pub(super) fn new(features: u32) -> Self {
-        // `LATE_PAGES` is needed because the first round may end early.
-        let needed = feature::EARLY_DISCARD | feature::LATE_PAGES;
         Self {
-            is_supported: features & needed == needed,
+            is_supported: features & feature::EARLY_DISCARD != 0,
             ..Self::default()
         }
     }

@@ -18,7 +18,6 @@ use std::time::Duration;
 use super::{SourceProtocol, State};
 use crate::bandwidth;
 use crate::convergence::{self, Decision, Sample};
-use crate::handshake::{Negotiated, feature};
 use crate::meter::Meter;
 use crate::pages::PageSet;
 use crate::source::events::Action;
@@ -33,20 +32,10 @@ const BANDWIDTH_MIN: u64 = 64 << 20;
 /// The state of overlapping rounds.
 #[derive(Debug, Default)]
 pub(super) struct Overlap {
-    is_supported: bool,
     /// When the dirty log was fetched, if that was before the end of this round.
     fetched_at: Option<Duration>,
     /// Whether the acknowledgement of the previous round is still unread.
     is_ack_due: bool,
-}
-
-impl Overlap {
-    pub(super) fn new(agreed: Negotiated) -> Self {
-        Self {
-            is_supported: agreed.features & feature::OVERLAPPING_ROUNDS != 0 && agreed.streams > 0,
-            ..Self::default()
-        }
-    }
 }
 
 impl SourceProtocol {
@@ -83,7 +72,7 @@ impl SourceProtocol {
     /// The measurements of the round as if it ended now, provided that the next round may overlap it.
     fn measure_for_overlap(&self, now: Duration, fetched_at: Duration) -> Option<(Sample, Meter)> {
         let intent = &self.config.intent;
-        if !self.overlap.is_supported || self.has_paused() || (intent.post_copy && self.post_copy_requested) {
+        if self.streams == 0 || self.has_paused() || (intent.post_copy && self.post_copy_requested) {
             return None;
         }
         let mut meter = self.meter.clone();

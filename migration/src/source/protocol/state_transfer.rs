@@ -16,7 +16,7 @@ const PADDING_FRAMES_MAX: u64 = 128;
 impl SourceProtocol {
     /// Whether the state follows this round without waiting for its acknowledgement.
     pub(super) fn sends_state_early(&self) -> bool {
-        self.allows_early_state && self.has_paused() && !self.post_copy
+        self.has_paused() && !self.post_copy
     }
 
     /// On a high-latency link, returns padding of the state's size for the end of each round before the pause. TCP
@@ -24,7 +24,7 @@ impl SourceProtocol {
     /// the state of 32 vCPUs would otherwise take five round trips.
     pub(super) fn padding(&self) -> Vec<Action> {
         let is_long = self.round_trip.is_some_and(|time| time >= LONG_ROUND_TRIP);
-        if !self.allows_early_state || !is_long || self.has_paused() || self.streams == 0 {
+        if !is_long || self.has_paused() || self.streams == 0 {
             return Vec::new();
         }
         let frames = self.config.costs.state_bytes.div_ceil(PADDING_BYTES as u64);

@@ -97,7 +97,6 @@ impl TargetProtocol {
         list: PageList<'a>,
         bytes: usize,
     ) -> Result<Vec<Action<'a>>, ApiError> {
-        self.check_encoding(feature::PAGE_LISTS, "a list")?;
         let content_bytes = list.content_bytes() as u64;
         self.bytes = self.bytes.saturating_add(content_bytes);
         self.encoding.content_bytes += content_bytes;
