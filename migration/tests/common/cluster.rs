@@ -195,7 +195,7 @@ impl Cluster {
         vms: (&FakeVm, &FakeVm),
         params: &source::Params,
         target_params: &target::Params,
-        before_pages: impl Fn(SocketAddr),
+        before_pages: impl Fn(SocketAddr) + Sync,
     ) -> (Outcome, Result<Received, ApiError>) {
         self.migrate_by(vms, params, target_params, &quiet(), |way, addr| {
             if way != ConnectionKind::Control {
