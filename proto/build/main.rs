@@ -13,32 +13,8 @@ use std::{env, fs};
 
 type Result<T> = std::result::Result<T, Box<dyn std::error::Error>>;
 
-/// Released types that are `Eq` and `Hash`, and their parts. prost derives neither for a type that contains a list of messages,
-/// such as side effects. `tests/generated.rs` fails if a released type is missing here.
-const HASHED: [&str; 22] = [
-    "AddBackupStoreRequest",
-    "BackupPolicy",
-    "BackupStore",
-    "CephPool",
-    "CreateVolume",
-    "CreateVolumeRequest",
-    "HearRequest",
-    "KeeperRuns",
-    "QuerySilenceResponse",
-    "Quota",
-    "ReadBackupDisk",
-    "RestoredDisk",
-    "Revocation",
-    "RunSilences",
-    "SetBackupPolicyRequest",
-    "SideEffect",
-    "StoreAccess",
-    "StoredBackupPolicy",
-    "StoredBackupStore",
-    "StoredStep",
-    "Volume",
-    "VolumeContent",
-];
+/// The large fields of `CommandResponse`. Unoptimised code keeps several copies of a response in each stack frame.
+const BOXED: [&str; 5] = ["host", "migration", "snapshot", "vm", "volume"];
 
 fn main() -> Result<()> {
     println!("cargo:rerun-if-changed=proto");
@@ -89,10 +65,10 @@ fn main() -> Result<()> {
             options.packed.get_or_insert(true);
         }
     }
-    let builder = HASHED
+    let builder = BOXED
         .iter()
         .fold(tonic_prost_build::configure(), |builder, name| {
-            builder.message_attribute(format!(".drover.v1.{name}"), "#[derive(Eq, Hash)]")
+            builder.boxed(format!(".drover.v1.CommandResponse.{name}"))
         });
     // Messages that may hold secrets have a custom `Debug`: see src/secrets.rs.
     builder

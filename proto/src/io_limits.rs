@@ -38,11 +38,4 @@ impl VmSpec {
     pub fn uses_io_limits(&self) -> bool {
         self.io_limits().next().is_some()
     }
-
-    /// Removes the limits of the VM and of its devices.
-    pub fn clear_io_limits(&mut self) {
-        (self.disk_limits, self.nic_limits) = (None, None);
-        self.disks.iter_mut().for_each(|disk| disk.limits = None);
-        self.nics.iter_mut().for_each(|nic| nic.limits = None);
-    }
 }

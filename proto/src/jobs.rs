@@ -162,7 +162,7 @@ fn end_of_disk_job(report: &ReportJobRequest, snapshot: &str, restore: u64, byte
 }
 
 impl From<Work> for Job {
-    /// Keep the id format stable: an agent derives ids from an older leader's lists and reports them to a newer leader.
+    /// Keep the id format stable: an agent reports a job to whichever controller leads, also during an upgrade.
     fn from(work: Work) -> Self {
         let kind = match &work {
             Work::Transfer(transfer) => {

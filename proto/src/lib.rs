@@ -114,15 +114,6 @@ impl v1::VolumeMove {
 /// Free space that a copy must leave in a pool of ordinary size, bytes. See [`space::Space`].
 pub const POOL_RESERVE_BYTES: u64 = 512 << 20;
 
-/// Whether `needed` bytes may be copied into `pool`, which has `free` bytes and the fixed reserve.
-///
-/// # Errors
-/// `disk_unusable`
-pub fn check_free_space(pool: &str, free: u64, needed: u64) -> Result<(), ApiError> {
-    let checked = space::Space::with_fixed_reserve(free).check(needed);
-    checked.map_err(|shortage| shortage.to_error(pool))
-}
-
 impl v1::HostCheck {
     /// A check that has passed.
     pub fn ok(check: &str, message: impl Into<String>) -> Self {

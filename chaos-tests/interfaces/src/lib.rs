@@ -1,7 +1,8 @@
 //! Fails a test if a part of a released interface is gone. Additions are always allowed.
 //!
 //! Each file in `released/` lists one interface of release 0.3.0, one item a line. A changed name, number or type counts
-//! as a removal. At the commit of a new release, this adds its items:
+//! as a removal. `protobuf.txt` is limited to the users' API, stored messages, and what two programs of that release send to each
+//! other: delete the lines of an item that only earlier programs use. At the commit of a new release, this adds its items:
 //!
 //! ```text
 //! DROVER_RECORD_INTERFACES=1 cargo xtask test --only keeps_its_released

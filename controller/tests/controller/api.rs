@@ -994,19 +994,19 @@ async fn removal_report_is_accepted_only_from_the_assigned_host() {
     client.delete_volume(request).await.unwrap();
     let ordered = |host: &str| {
         let node = cluster.node(0);
-        node.read(|state| drover_state::desired(state, host).removals)
+        node.read(|state| drover_state::desired(state, host).jobs)
     };
     agents.sort_by_key(|(host, _)| !ordered(host).is_empty());
     let removal = ordered(agents[1].0).pop().expect("one of them is to remove it");
     for (host, host_agent) in &mut agents {
         let is_its = !ordered(host).is_empty();
-        let request = v1::ReportSnapshotRequest {
+        let request = v1::ReportJobRequest {
             host: (*host).into(),
-            news: v1::SnapshotUpdate::Removed.into(),
-            removal: Some(removal.clone()),
+            id: removal.id.clone(),
+            update: v1::JobUpdate::Done.into(),
             ..Default::default()
         };
-        let answer = host_agent.report_snapshot(request).await.unwrap().into_inner();
+        let answer = host_agent.report_job(request).await.unwrap().into_inner();
         assert_eq!(answer.current, is_its, "{host}");
     }
     assert!(ordered(agents[1].0).is_empty());

@@ -1,11 +1,10 @@
-//! Tests host jobs, with current agents and with older agents that lack job support.
+//! Tests host jobs.
 
 use drover_proto::Code;
-use drover_proto::v1::job::Work;
 use drover_proto::v1::{self, JobUpdate};
 use tonic::transport::Channel;
 
-use crate::support::callers::{agent, desired, fault, host_spec, user};
+use crate::support::callers::{agent, fault, host_spec, user};
 use crate::support::{Cluster, patient};
 
 type Agent = v1::fleet_client::FleetClient<Channel>;
@@ -47,7 +46,6 @@ async fn importing() -> (Cluster, Agent) {
 async fn with_jobs(host1: &mut Agent) -> v1::HostDesired {
     let request = v1::WatchDesiredRequest {
         host: "host1".into(),
-        knows_jobs: true,
         ..Default::default()
     };
     host1.watch_desired(request).await.unwrap().into_inner()
@@ -132,29 +130,4 @@ async fn failure_report_is_accepted_for_import_jobs_but_not_removal_jobs() {
     assert_eq!(fault(refused).code, Code::InvalidArgument);
     assert!(is_current(&mut host1, report("host1", &removal, JobUpdate::Done)).await);
     assert!(with_jobs(&mut host1).await.jobs.is_empty());
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn older_agent_uses_legacy_job_lists_and_report_calls() {
-    let (cluster, mut host1) = importing().await;
-    let older = desired(&mut host1, "host1", |_| true).await;
-    let volume = older.image_imports[0].clone();
-    assert!(older.jobs.is_empty());
-    let expected = v1::HostDesired {
-        jobs: vec![Work::ImageImport(volume.clone()).into()],
-        image_imports: Vec::new(),
-        ..older
-    };
-    assert_eq!(with_jobs(&mut host1).await, expected);
-
-    let failed = v1::ReportVolumeRequest {
-        host: "host1".into(),
-        volume: volume.name,
-        content_id: volume.content_id,
-        news: v1::VolumeUpdate::Failed.into(),
-        reason: hostile_reason(),
-        ..Default::default()
-    };
-    host1.report_volume(failed).await.unwrap();
-    assert_eq!(root(&cluster).await.reason.unwrap().message, "bad\u{fffd}[2J");
 }

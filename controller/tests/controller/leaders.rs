@@ -64,16 +64,10 @@ async fn leader_without_a_quorum_rejects_completion_reports() {
     let mut cluster = Cluster::start(3, &patient()).await;
     let leader = cluster.leader().await;
     let client = agent(&cluster, leader, "host1");
-    let snapshot = |news: v1::SnapshotUpdate| v1::ReportSnapshotRequest {
+    let snapshot = v1::ReportSnapshotRequest {
         host: "host1".into(),
         snapshot: "s1".into(),
-        news: news.into(),
-        ..Default::default()
-    };
-    let volume = v1::ReportVolumeRequest {
-        host: "host1".into(),
-        volume: "data".into(),
-        news: v1::VolumeUpdate::Filled.into(),
+        news: v1::SnapshotUpdate::Done.into(),
         ..Default::default()
     };
     let job = v1::ReportJobRequest {
@@ -82,19 +76,17 @@ async fn leader_without_a_quorum_rejects_completion_reports() {
         ..Default::default()
     };
     let report_all = async || {
-        let [mut first, mut second, mut third, mut fourth] = [(); 4].map(|()| client.clone());
-        let (done, removed, filled, job_done) = tokio::join!(
-            first.report_snapshot(snapshot(v1::SnapshotUpdate::Done)),
-            second.report_snapshot(snapshot(v1::SnapshotUpdate::Removed)),
-            third.report_volume(volume.clone()),
-            fourth.report_job(job.clone()),
+        let [mut first, mut second] = [(); 2].map(|()| client.clone());
+        let (done, job_done) = tokio::join!(
+            first.report_snapshot(snapshot.clone()),
+            second.report_job(job.clone()),
         );
-        [done.is_ok(), removed.is_ok(), filled.is_ok(), job_done.is_ok()]
+        [done.is_ok(), job_done.is_ok()]
     };
-    assert_eq!(report_all().await, [true; 4]);
+    assert_eq!(report_all().await, [true; 2]);
     cluster.stop((leader + 1) % 3).await;
     cluster.stop((leader + 2) % 3).await;
-    assert_eq!(report_all().await, [false; 4]);
+    assert_eq!(report_all().await, [false; 2]);
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -449,11 +449,4 @@ impl Fleet for FakeFleet {
     async fn leave_host(&self, _: Request<DrainHostRequest>) -> Result<Response<Host>, Status> {
         Err(Status::unimplemented("no test asks for it"))
     }
-
-    async fn report_volume(
-        &self,
-        _: Request<ReportVolumeRequest>,
-    ) -> Result<Response<ReportVolumeResponse>, Status> {
-        Err(Status::unimplemented("no test asks for it"))
-    }
 }

@@ -388,7 +388,8 @@ mod tests {
 
     #[test]
     fn free_space_error_marks_its_sizes_as_capacity_arguments() {
-        let fault = crate::check_free_space("pool a", 777 << 20, 999 << 20).unwrap_err();
+        let shortage = crate::space::Space::with_fixed_reserve(777 << 20).check(999 << 20);
+        let fault = shortage.unwrap_err().to_error("pool a");
         let figures = ["777", "999", "512"].map(|figure| (ArgumentKind::Capacity, figure));
         assert_eq!(covered(&Text::from(&fault)), figures);
     }

@@ -18,11 +18,10 @@ use drover_proto::v1::{
     Lineage, Migration, MigrationPhase, RegisterHostRequest, RegisterHostResponse, ReleaseControllerRequest,
     ReleaseControllerResponse, RenewCertificateRequest, RenewCertificateResponse, ReportJobRequest,
     ReportJobResponse, ReportMigrationRequest, ReportMigrationResponse, ReportSnapshotRequest,
-    ReportSnapshotResponse, ReportVmRequest, ReportVmResponse, ReportVolumeRequest, ReportVolumeResponse,
-    SnapshotUpdate, VmState, WatchDesiredRequest,
+    ReportSnapshotResponse, ReportVmRequest, ReportVmResponse, VmState, WatchDesiredRequest,
 };
 use drover_proto::{ApiError, Code};
-use drover_state::levels::{FAILOVER, GUEST_CRASHES};
+use drover_state::levels::GUEST_CRASHES;
 use drover_state::terms::has_keeper;
 use drover_state::{HostView, State};
 use tonic::{Request, Response, Status};
@@ -31,7 +30,6 @@ use super::identity::{is_known_as, known_host, lacks_installation, refuse_remove
 use super::jobs::report_job;
 use super::leave::{leave_host, release_controller};
 use super::lineage::check_call;
-use super::older_agents::{report_removal, report_volume};
 use super::registration::register_host;
 use super::sanitize;
 use super::watch::watch_desired;
@@ -144,11 +142,6 @@ impl Fleet for Api {
             .await
     }
 
-    async fn report_volume(&self, request: Request<ReportVolumeRequest>) -> Answer<ReportVolumeResponse> {
-        self.agent_call(paths::REPORT_VOLUME, request, Duration::ZERO, report_volume)
-            .await
-    }
-
     async fn leave_host(&self, request: Request<DrainHostRequest>) -> Answer<Host> {
         self.agent_call(paths::LEAVE_HOST, request, Duration::ZERO, leave_host)
             .await
@@ -199,10 +192,7 @@ async fn report_snapshot(
     mut request: ReportSnapshotRequest,
 ) -> Result<ReportSnapshotResponse, ApiError> {
     sanitize::sanitize(request.reason.as_mut());
-    match request.news() {
-        SnapshotUpdate::Removed => report_removal(call, request).await,
-        _ => snapshots::report(call, request).await,
-    }
+    snapshots::report(call, request).await
 }
 
 /// Renews a host's lease. `leases` explains the order of the steps.
@@ -326,21 +316,11 @@ async fn report_vm(call: Call, mut request: ReportVmRequest) -> Result<ReportVmR
         // Strip fields above the feature level, because the devices are compared with the stored devices.
         devices.strip_to(call.api.consensus.read(State::feature_level));
     }
-    if let Some(why) = request.reason.as_mut()
-        && why.code == Code::DiskLocked.as_str()
-        && call.api.consensus.read(State::feature_level) < FAILOVER
+    // Below this level, crash, hang and kill reports would lose their fields and be mistaken for state reports.
+    if (request.crash.is_some() || request.unresponsive.is_some() || request.killed)
+        && call.api.consensus.read(State::feature_level) < GUEST_CRASHES
     {
-        // Replace the error code, because older controllers do not know it and would store a different value.
-        Code::DiskUnusable.as_str().clone_into(&mut why.code);
-    }
-    if call.api.consensus.read(State::feature_level) < GUEST_CRASHES {
-        // Ignore crash, hang and kill reports: without their newer fields they would be mistaken for state reports.
-        if request.crash.is_some() || request.unresponsive.is_some() || request.killed {
-            return Ok(ReportVmResponse { current: true });
-        }
-        if let Some(why) = request.reason.as_mut() {
-            drover_proto::crash::use_older_code(why);
-        }
+        return Ok(ReportVmResponse { current: true });
     }
     if let Some(crash) = &mut request.crash {
         let excess = crash

@@ -6,7 +6,6 @@
 //! | `registration` | registers hosts |
 //! | `watch` | the long poll for the desired state |
 //! | `jobs` | reports about jobs |
-//! | `older_agents` | job reports through legacy calls |
 //! | `leave` | hosts that are shutting down |
 //! | `pacing` | bounds the work for many agents |
 //! | `lineage` | refuses agents of another or a later cluster |
@@ -18,7 +17,6 @@ pub(super) mod identity;
 mod jobs;
 mod leave;
 pub(super) mod lineage;
-mod older_agents;
 pub(super) mod pacing;
 pub(super) mod registration;
 pub(super) mod sanitize;

@@ -92,7 +92,7 @@ impl Call {
         if let Some((action, subject)) = about {
             tracing::info!(
                 subject,
-                epoch = response.vm.as_ref().map(drover_state::epoch_of),
+                epoch = response.vm.as_deref().map(drover_state::epoch_of),
                 migration = response.migration.as_ref().map(|migration| migration.id.as_str()),
                 request_id,
                 "accepted {action}"

@@ -41,26 +41,31 @@ pub(crate) trait Changed: Message + Default + 'static {
 }
 
 macro_rules! changed_objects {
-    ($($object:ident $field:ident,)*) => {
+    ($($object:ident $field:ident),*; $($large:ident $boxed:ident,)*) => {
         $(impl Changed for $object {
             fn from_response(_: &Call, response: CommandResponse) -> Option<Self> {
                 response.$field
+            }
+        })*
+        $(impl Changed for $large {
+            fn from_response(_: &Call, response: CommandResponse) -> Option<Self> {
+                response.$boxed.map(|object| *object)
             }
         })*
     };
 }
 
 changed_objects! {
-    CephPool ceph_pool, Host host, Network network, Quota quota, Snapshot snapshot, Token token, User user, Vm vm,
-    TrashChange trash_change,
-    Volume volume, BackupPolicy backup_policy, BackupStore backup_store, CephDaemon ceph_daemon,
-    Publication publication, NotifyTargetStatus notify_target, Silence silence, DeletedSilences deleted_silences,
+    CephPool ceph_pool, Network network, Quota quota, Token token, User user, TrashChange trash_change,
+    BackupPolicy backup_policy, BackupStore backup_store, CephDaemon ceph_daemon, Publication publication,
+    NotifyTargetStatus notify_target, Silence silence, DeletedSilences deleted_silences;
+    Host host, Snapshot snapshot, Vm vm, Volume volume,
 }
 
 impl Changed for Migration {
     fn from_response(call: &Call, response: CommandResponse) -> Option<Self> {
         let migration = response.migration?;
-        Some(call.api.memory.progress.merge(migration))
+        Some(call.api.memory.progress.merge(*migration))
     }
 }
 

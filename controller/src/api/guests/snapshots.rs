@@ -93,7 +93,7 @@ pub(crate) async fn report(
             Ok(ReportSnapshotResponse { current })
         }
         SnapshotUpdate::Unspecified | SnapshotUpdate::Removed => {
-            let message = "news is unspecified, expected PROGRESS, DONE, FAILED or REMOVED";
+            let message = "news must be PROGRESS, DONE or FAILED";
             Err(ApiError::new(Code::InvalidArgument, message).field("news"))
         }
         _ => {

@@ -331,7 +331,7 @@ impl Tx<'_> {
     /// A response with the VM's current state.
     fn vm_response(&self, name: &str, current: bool) -> CommandResponse {
         CommandResponse {
-            vm: self.state.vm(name).map(without_secrets),
+            vm: self.state.vm(name).map(without_secrets).map(Box::new),
             current,
             ..CommandResponse::default()
         }

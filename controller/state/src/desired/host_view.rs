@@ -10,7 +10,6 @@ use drover_proto::v1::job::Work;
 use drover_proto::v1::{HostDesired, NetworkKind, NetworkPeers, VmRef, WatchDesiredRequest};
 use prost::Message;
 
-use crate::desired::older_agents::jobs_to_lists;
 use crate::desired::touched::Topic;
 use crate::desired::{grants, without_peers};
 use crate::firewall::groups::{NAMES, members, needed_by};
@@ -94,7 +93,7 @@ impl<'a> HostView<'a> {
         self.base.jobs.iter().find(|job| job.id == id)?.work.clone()
     }
 
-    /// A digest of everything except the peers; never 0. It does not depend on the form in which an agent gets its jobs.
+    /// A digest of everything except the peers; never 0.
     pub fn base_revision(&self) -> u64 {
         self.base.revision
     }
@@ -145,9 +144,6 @@ impl<'a> HostView<'a> {
                 .take()
                 .unwrap_or_else(|| without_peers(self.state, self.host)),
         };
-        if !request.knows_jobs {
-            jobs_to_lists(&mut desired);
-        }
         (desired.revision, desired.base_revision) = (self.revision(), self.base.revision);
         for (network, revision, peers) in self.peers() {
             desired.peer_revisions.push(revision);
@@ -176,8 +172,7 @@ impl<'a> HostView<'a> {
     }
 }
 
-/// The whole desired state of a host: its VMMs, the VMs that are stopping there, its jobs in a list for each kind, and the
-/// peers of its networks.
+/// The whole desired state of a host: its VMMs, the VMs that are stopping there, its jobs, and the peers of its networks.
 pub fn desired(state: &State, host: &str) -> HostDesired {
     HostView::new(state, host).answer(&WatchDesiredRequest::default())
 }

@@ -8,7 +8,6 @@
 pub(crate) mod grant_scope;
 pub(crate) mod host_view;
 mod jobs;
-mod older_agents;
 pub(crate) mod touched;
 
 use drover_proto::v1::{

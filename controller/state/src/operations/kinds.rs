@@ -163,7 +163,7 @@ pub(crate) fn started_by(
             (VOLUME_CREATION, title)
         }
         Kind::MoveVm(of) => {
-            let group = response.volume.as_ref().and_then(group_of);
+            let group = response.volume.as_deref().and_then(group_of);
             let host = group.map_or(&of.to, |group| &group.host);
             (VM_MOVE, format!("move {} to {host}", of.vm))
         }

@@ -496,7 +496,7 @@ fn resolve(state: &State, step: &Step) -> Kind {
             })
         }
         Step::Removed(host) => {
-            let due = desired(state, HOSTS[host]).removals;
+            let due = desired(state, HOSTS[host]).removals();
             Kind::ReportSnapshot(ReportSnapshotRequest {
                 host: HOSTS[host].into(),
                 news: SnapshotUpdate::Removed.into(),
@@ -882,7 +882,7 @@ fn contents_change_only_when_a_restored_run_begins(before: &State, after: &State
         .flat_map(|desired| &desired.vms)
         .flat_map(|vm| &vm.volumes)
     {
-        let mut removals = all.iter().flat_map(|desired| &desired.removals);
+        let mut removals = all.iter().flat_map(JobLists::removals);
         let removed =
             removals.find(|removal| (&removal.volume, removal.content_id) == (&used.name, used.content_id));
         assert!(removed.is_none(), "{removed:?} is used");
@@ -907,12 +907,16 @@ fn nobody_has_what_is_not_whole_yet(state: &State) {
         }
     }
     let mut asked = BTreeSet::new();
-    for volume in all.iter().flat_map(|desired| &desired.image_imports) {
-        assert!(asked.insert(&volume.name), "{} is filled by two", volume.name);
+    for volume in all.iter().flat_map(JobLists::image_imports) {
+        assert!(
+            asked.insert(volume.name.clone()),
+            "{} is filled by two",
+            volume.name
+        );
         let known = state.volume(&volume.name).unwrap();
         assert!(known.importing && known.content_id == volume.content_id && known.reason.is_none());
     }
-    for removal in all.iter().flat_map(|desired| &desired.removals) {
+    for removal in all.iter().flat_map(JobLists::removals) {
         let kept = state.volume(&removal.volume);
         assert!(
             kept.is_none_or(|volume| volume.content_id != removal.content_id),

@@ -165,7 +165,6 @@ async fn do_job(cluster: &Cluster, store: &Store) {
     let mut host1 = agent(cluster, 0, "host1");
     let mut watch = v1::WatchDesiredRequest {
         host: "host1".into(),
-        knows_jobs: true,
         wait_ms: WAIT_MS,
         ..Default::default()
     };

@@ -390,14 +390,14 @@ async fn retried_deletion_returns_the_original_response() {
         let keyed = ada.and("idempotency-key", key);
         let first = keyed.delete(path).await.done();
         if key == "d1" {
-            let desired = desired(&mut host1, "host1", |desired| !desired.removals.is_empty()).await;
-            let request = v1::ReportSnapshotRequest {
+            let desired = desired(&mut host1, "host1", |desired| !desired.jobs.is_empty()).await;
+            let request = v1::ReportJobRequest {
                 host: "host1".into(),
-                news: v1::SnapshotUpdate::Removed.into(),
-                removal: desired.removals.into_iter().next(),
+                id: desired.jobs[0].id.clone(),
+                update: v1::JobUpdate::Done.into(),
                 ..Default::default()
             };
-            let removed = host1.report_snapshot(request).await.unwrap().into_inner();
+            let removed = host1.report_job(request).await.unwrap().into_inner();
             assert!(removed.current);
         }
         assert_eq!(ada.delete(path).await.refusal(404).0, gone);

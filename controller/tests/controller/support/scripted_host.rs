@@ -92,7 +92,6 @@ impl Host {
         }
         let watch = v1::WatchDesiredRequest {
             host: host.clone(),
-            knows_jobs: self.spec.supports_transfers,
             ..Default::default()
         };
         let Ok(desired) = self.fleet.watch_desired(watch).await else {
@@ -109,14 +108,16 @@ impl Host {
                 self.run(vm).await;
             }
         }
-        for removal in desired.removals {
-            let removed = v1::ReportSnapshotRequest {
-                host: host.clone(),
-                news: SnapshotUpdate::Removed.into(),
-                removal: Some(removal),
-                ..Default::default()
-            };
-            let _ = self.fleet.report_snapshot(removed).await;
+        for job in desired.jobs {
+            if let Some(v1::job::Work::Removal(_)) = job.work {
+                let removed = v1::ReportJobRequest {
+                    host: host.clone(),
+                    id: job.id,
+                    update: v1::JobUpdate::Done.into(),
+                    ..Default::default()
+                };
+                let _ = self.fleet.report_job(removed).await;
+            }
         }
     }
 

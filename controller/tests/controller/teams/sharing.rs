@@ -1,9 +1,10 @@
 //! Tests resources that two teams share: volumes, networks, placement groups, images and hosts.
 
 use axum::http::Method;
+use drover_proto::space::Space;
 use drover_proto::v1::command::Kind;
 use drover_proto::v1::{self, PlacementRuleKind, VmSpec};
-use drover_proto::{Code, check_free_space, rpc};
+use drover_proto::{Code, rpc};
 use tokio_stream::StreamExt;
 
 use super::{DOWNLOAD, MIB, OTHER, OTHER_MIB, Teams, apart, assert_private, call, disk, spec};
@@ -502,9 +503,10 @@ async fn stored_reasons_are_redacted_in_rest_redfish_and_their_streams() {
         .await
         .unwrap();
     // The source reports the target's refusal as plain text.
+    let shortage = Space::with_fixed_reserve(777 * MIB).check(999 * MIB);
     let full = v1::Reason {
         details: Vec::new(),
-        ..v1::Reason::from(check_free_space("pool default", 777 * MIB, 999 * MIB).unwrap_err())
+        ..v1::Reason::from(shortage.unwrap_err().to_error("pool default"))
     };
     let abort = Kind::AbortMigration(message!(AbortMigrationRequest {
         host: &from,

@@ -99,12 +99,6 @@ impl Fleet for WhoAreYou {
     async fn report_job(&self, _: Request<ReportJobRequest>) -> Result<Response<ReportJobResponse>, Status> {
         Err(Status::unimplemented(""))
     }
-    async fn report_volume(
-        &self,
-        _: Request<ReportVolumeRequest>,
-    ) -> Result<Response<ReportVolumeResponse>, Status> {
-        Err(Status::unimplemented(""))
-    }
 }
 
 fn party(ca: &ClusterCa, role: IdentityKind, name: &str) -> (TempDir, Credentials) {

@@ -272,7 +272,7 @@ impl Tx<'_> {
         let notes = self.report_zeroed(to, task, &names);
         for volume in names.into_values() {
             answers.push(CommandResponse {
-                volume: self.state.volume(&volume).cloned(),
+                volume: self.state.volume(&volume).cloned().map(Box::new),
                 ..CommandResponse::default()
             });
             let disk = VmDisk {

@@ -414,7 +414,7 @@ impl Tx<'_> {
 
     pub(crate) fn host_response(&self, name: &str) -> CommandResponse {
         CommandResponse {
-            host: self.state.host(name).cloned(),
+            host: self.state.host(name).cloned().map(Box::new),
             current: true,
             ..CommandResponse::default()
         }

@@ -209,11 +209,11 @@ fn already_removed(name: &str) -> CommandResponse {
         ..HostSpec::default()
     };
     CommandResponse {
-        host: Some(Host {
+        host: Some(Box::new(Host {
             spec: Some(spec),
             state: HostState::Down.into(),
             ..Host::default()
-        }),
+        })),
         current: true,
         ..CommandResponse::default()
     }

@@ -528,8 +528,8 @@ impl Tx<'_> {
             false => vm.cloned(),
         };
         CommandResponse {
-            migration,
-            vm,
+            migration: migration.map(Box::new),
+            vm: vm.map(Box::new),
             current,
             ..CommandResponse::default()
         }

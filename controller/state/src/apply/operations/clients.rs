@@ -175,7 +175,7 @@ impl Tx<'_> {
                 let disks = response.vm.iter().flat_map(|vm| &spec_of(vm).disks);
                 for disk in disks.filter(|disk| !disk.read_only) {
                     let created = CommandResponse {
-                        volume: state.volume(&disk.volume).cloned(),
+                        volume: state.volume(&disk.volume).cloned().map(Box::new),
                         ..CommandResponse::default()
                     };
                     add_step(state, &mut operation, &NewVolume, &created);

@@ -298,7 +298,7 @@ impl Tx<'_> {
     pub(super) fn snapshot_response(&self, number: u64, current: bool) -> CommandResponse {
         let snapshot = self.state.snapshots.get(&number);
         CommandResponse {
-            snapshot: snapshot.map(|snapshot| self.state.snapshot_for_client(snapshot)),
+            snapshot: snapshot.map(|snapshot| Box::new(self.state.snapshot_for_client(snapshot))),
             current,
             ..CommandResponse::default()
         }

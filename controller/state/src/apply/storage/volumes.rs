@@ -352,7 +352,7 @@ pub(super) fn unknown_news(news: VolumeUpdate) -> ApiError {
 
 pub(crate) fn answer(volume: Volume) -> CommandResponse {
     CommandResponse {
-        volume: Some(volume),
+        volume: Some(Box::new(volume)),
         ..applied()
     }
 }

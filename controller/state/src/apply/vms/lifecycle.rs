@@ -194,7 +194,7 @@ impl Tx<'_> {
         }
         let shown = response.vm.get_or_insert_default();
         if let Some(vm) = self.state.vm(name) {
-            *shown = cloud::without_secrets(vm);
+            **shown = cloud::without_secrets(vm);
         } else {
             shown.desired_running = false;
             shown.set_state(VmState::Stopped);

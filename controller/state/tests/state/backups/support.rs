@@ -193,7 +193,7 @@ pub fn end_job(c: &mut Cluster, failure: Option<Code>) {
 pub fn end_removals(c: &mut Cluster) {
     let before = c.state.clone();
     for host in before.hosts().flat_map(|host| &host.spec) {
-        for removal in desired(&before, &host.name).removals {
+        for removal in desired(&before, &host.name).removals() {
             c.ok(Kind::ReportSnapshot(ReportSnapshotRequest {
                 host: host.name.clone(),
                 news: SnapshotUpdate::Removed.into(),

@@ -1,5 +1,6 @@
 //! A small test cluster, and builders for its commands.
 
+mod job_lists;
 mod starts;
 
 use drover_proto::v1::command::Kind;
@@ -15,6 +16,8 @@ use drover_proto::v1::{
 use drover_proto::{ApiError, Code};
 use drover_state::{State, into_result};
 use prost::Message;
+
+pub use self::job_lists::JobLists;
 
 pub const HOST_MEMORY_MIB: u64 = 1_024;
 

@@ -178,7 +178,11 @@ pub fn next_report(state: &State) -> Option<(Kind, Option<Kind>)> {
             return Some((say(VolumeUpdate::Filled), Some(say(VolumeUpdate::Failed))));
         }
     }
-    if let Some(removal) = HOSTS.iter().flat_map(|host| desired(state, host).removals).next() {
+    if let Some(removal) = HOSTS
+        .iter()
+        .flat_map(|host| desired(state, host).removals())
+        .next()
+    {
         let removed = ReportSnapshotRequest {
             news: SnapshotUpdate::Removed.into(),
             removal: Some(removal),

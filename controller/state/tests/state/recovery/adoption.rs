@@ -505,7 +505,7 @@ fn volume_records_are_updated_from_pool_reports() {
     assert!(
         HOSTS
             .iter()
-            .all(|host| desired(&c.state, host).removals.is_empty())
+            .all(|host| desired(&c.state, host).removals().is_empty())
     );
 }
 
@@ -597,7 +597,7 @@ fn recovery_keeps_volume_data_of_snapshot_restored_after_backup() {
         assert!(
             HOSTS
                 .iter()
-                .all(|host| desired(&c.state, host).removals.is_empty())
+                .all(|host| desired(&c.state, host).removals().is_empty())
         );
     }
 }
@@ -612,7 +612,7 @@ fn use_numbers(c: &mut Cluster) -> [u64; 6] {
     c.ok(drop_snapshot("one", &snapshot));
     c.ok(Kind::ReportSnapshot(drover_proto::v1::ReportSnapshotRequest {
         news: SnapshotUpdate::Removed.into(),
-        removal: desired(&c.state, "host1").removals.pop(),
+        removal: desired(&c.state, "host1").removals().pop(),
         ..Default::default()
     }));
     let migration = c.ok(plan("one", "host2")).migration.unwrap().id;

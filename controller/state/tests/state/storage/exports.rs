@@ -87,7 +87,7 @@ fn nbd_volume_has_no_pool_and_its_export_is_unique() {
         purge: false,
     }));
     for host in ["host1", "host2", "host3"] {
-        assert!(drover_state::desired(&c.state, host).removals.is_empty());
+        assert!(drover_state::desired(&c.state, host).removals().is_empty());
     }
 }
 

@@ -112,7 +112,7 @@ fn gather(c: &mut Cluster) -> (Vec<String>, String) {
 /// Reports all removals as done.
 fn remove_all(c: &mut Cluster) {
     for host in ["host1", "host2", "host3"] {
-        for removal in desired(&c.state, host).removals {
+        for removal in desired(&c.state, host).removals() {
             c.ok(content_removed(&removal.volume, removal.content_id));
         }
     }

@@ -63,11 +63,11 @@ fn removals(c: &Cluster, host: &str) -> Vec<String> {
         "" => format!("{}/{}", removal.volume, restored(removal.content_id)),
         id => id.to_owned(),
     };
-    desired(&c.state, host).removals.iter().map(name).collect()
+    desired(&c.state, host).removals().iter().map(name).collect()
 }
 
 fn removed(c: &mut Cluster, host: &str) {
-    for removal in desired(&c.state, host).removals {
+    for removal in desired(&c.state, host).removals() {
         c.ok(Kind::ReportSnapshot(ReportSnapshotRequest {
             host: host.into(),
             news: SnapshotUpdate::Removed.into(),

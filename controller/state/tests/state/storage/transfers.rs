@@ -90,7 +90,7 @@ fn end_copy(c: &mut Cluster, host: &str, failure: Option<Code>) {
 
 /// Reports all removals as done, and returns the pools and the stored IDs of the removed snapshots.
 fn remove_all(c: &mut Cluster) -> Vec<String> {
-    let removals = HOSTS.map(|host| desired(&c.state, host).removals).concat();
+    let removals = HOSTS.map(|host| desired(&c.state, host).removals()).concat();
     let mut removed = Vec::new();
     for removal in removals {
         removed.push(format!("{}/{}", removal.pool, removal.snapshot));

@@ -82,7 +82,7 @@ fn data(c: &Cluster) -> Volume {
 }
 
 pub fn removals(c: &Cluster) -> Vec<(String, u64)> {
-    let all = ["host1", "host2", "host3"].map(|host| desired(&c.state, host).removals);
+    let all = ["host1", "host2", "host3"].map(|host| desired(&c.state, host).removals());
     let all = all.concat().into_iter();
     all.map(|removal| (removal.pool, removal.content_id)).collect()
 }
@@ -151,7 +151,7 @@ fn move_is_reassigned_to_another_host_or_waits_with_a_reason() {
     let mut c = cluster();
     let copy = begin_move(&mut c, "data", "fast");
     let orders =
-        |c: &Cluster| ["host1", "host2", "host3"].map(|host| desired(&c.state, host).volume_moves.len());
+        |c: &Cluster| ["host1", "host2", "host3"].map(|host| desired(&c.state, host).volume_moves().len());
     assert_eq!(orders(&c), [0, 1, 0]);
     c.ok(host_down("host2"));
     assert_eq!(orders(&c), [0, 0, 1]);

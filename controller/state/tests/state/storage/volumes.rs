@@ -105,7 +105,7 @@ fn writable_volume_cannot_be_shared_between_vms() {
 
 #[test]
 fn one_host_removes_a_deleted_volumes_data_unless_it_is_kept() {
-    let removals = |c: &Cluster, host: &str| desired(&c.state, host).removals;
+    let removals = |c: &Cluster, host: &str| desired(&c.state, host).removals();
     let mut c = cluster();
     c.ok(create_volume("kept", "", MIB));
     c.ok(Kind::DeleteVolume(DeleteVolume {
@@ -192,7 +192,7 @@ fn volume_cannot_be_used_until_its_image_is_imported() {
     let made = c.ok(create_of("root", "debian", 0)).volume.unwrap();
     assert_eq!((made.size_bytes, made.image_blake3.as_str()), (3 * MIB, "d1"));
     assert!(made.importing && made.content_id > 0);
-    let fills = |c: &Cluster, host: &str| desired(&c.state, host).image_imports;
+    let fills = |c: &Cluster, host: &str| desired(&c.state, host).image_imports();
     assert_eq!(fills(&c, "host1"), std::slice::from_ref(&made));
     assert_eq!((fills(&c, "host2").len(), fills(&c, "host3").len()), (0, 0));
     let not_ready = |c: &mut Cluster| {
@@ -240,7 +240,7 @@ fn failed_import_keeps_its_reason_and_deletion_removes_partial_data() {
     assert!(c.state.volume("root").unwrap().reason.is_none());
     c.ok(host_up("host1", ""));
     c.ok(news("root", made.content_id, VolumeUpdate::Failed));
-    assert_eq!(desired(&c.state, "host1").image_imports, []);
+    assert_eq!(desired(&c.state, "host1").image_imports(), []);
     let said = fault(&mut c, create_with_disks("vm1", &["root"]));
     assert_eq!(said.code, Code::VolumeNotReady);
     assert!(
@@ -252,7 +252,7 @@ fn failed_import_keeps_its_reason_and_deletion_removes_partial_data() {
         remove_content: false,
         purge: false,
     }));
-    let removals = desired(&c.state, "host1").removals;
+    let removals = desired(&c.state, "host1").removals();
     assert_eq!((removals.len(), removals[0].content_id), (1, made.content_id));
 }
 

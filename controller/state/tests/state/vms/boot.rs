@@ -478,7 +478,7 @@ fn uefi_variables_are_deleted_with_the_vm_but_kept_in_its_snapshot() {
     assert_eq!(volumes(&c), ["root", "vm1-efivars"], "the VMM may still write");
     c.ok(report("host1", "vm1", 1, VmState::Stopped));
     assert_eq!(volumes(&c), ["root"]);
-    let removal = desired(&c.state, "host1").removals.remove(0);
+    let removal = desired(&c.state, "host1").removals().remove(0);
     assert_eq!(
         (removal.volume.as_str(), removal.content_id),
         ("vm1-efivars", content)
