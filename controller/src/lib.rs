@@ -17,6 +17,7 @@ pub mod notify;
 mod pieces;
 pub mod problems;
 pub mod reconcile;
+mod releases;
 mod request_id;
 mod request_limits;
 mod rest;

@@ -89,7 +89,7 @@ fn run(arguments: &Arguments) -> anyhow::Result<()> {
         let mut terminate = signal(SignalKind::terminate()).context("signals")?;
         let mut interrupt = signal(SignalKind::interrupt()).context("signals")?;
         loop {
-            let controller = Controller::start_with_witness(&config, witness.addrs()).await?;
+            let controller = Controller::start(&config, witness.addrs()).await?;
             let ended = tokio::select! {
                 _ = terminate.recv() => Some(Ok(())),
                 _ = interrupt.recv() => Some(Ok(())),

@@ -52,19 +52,12 @@ pub struct Controller {
 }
 
 impl Controller {
-    /// Starts a controller that listens on its configured address.
+    /// Starts a controller that listens on its configured address. Its witness process, which this does not start, is at
+    /// `witness_addrs`.
     ///
     /// # Errors
     /// Anything that prevents the start, with context.
-    pub async fn start(config: &Config) -> anyhow::Result<Self> {
-        Self::start_with_witness(config, Vec::new()).await
-    }
-
-    /// Like [`Controller::start`], for a controller whose witness process is at `witness_addrs`. It does not start that process.
-    ///
-    /// # Errors
-    /// Like [`Controller::start`].
-    pub async fn start_with_witness(config: &Config, witness_addrs: Vec<String>) -> anyhow::Result<Self> {
+    pub async fn start(config: &Config, witness_addrs: Vec<String>) -> anyhow::Result<Self> {
         let listener = TcpListener::bind(config.listen)
             .await
             .with_context(|| format!("cannot listen on {}", config.listen))?;
@@ -106,7 +99,7 @@ impl Controller {
             credentials: credentials.clone(),
             bmcs: Arc::new(RedfishBmcs),
         };
-        let services = Services::start_with_witness(config, resources, witness_addrs).await?;
+        let services = Services::start(config, resources, witness_addrs).await?;
         let api_port = match Port::open(config, &services.api, &services.limits, &services.http).await {
             Ok(port) => port,
             Err(error) => {

@@ -62,16 +62,11 @@ pub struct Services {
 }
 
 impl Services {
-    /// Opens the log, joins or forms the cluster, and starts the background tasks.
+    /// Opens the log, joins or forms the cluster, and starts the background tasks. The link reports name `witness_addrs`.
     ///
     /// # Errors
     /// The store or the folder cannot be used.
-    pub fn start(config: &Config, resources: Resources) -> BoxFuture<'_, anyhow::Result<Self>> {
-        Self::start_with_witness(config, resources, Vec::new())
-    }
-
-    /// Like [`Services::start`], but even the first link report has `witness_addrs`.
-    pub(crate) fn start_with_witness(
+    pub fn start(
         config: &Config,
         resources: Resources,
         witness_addrs: Vec<String>,

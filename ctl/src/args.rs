@@ -457,13 +457,9 @@ mod tests {
             ("ctl network rm lan", "ctl network delete lan"),
             ("ctl token rm 1a2b", "ctl token revoke 1a2b"),
             ("ctl user ls", "ctl user list"),
-            (
-                "ctl vm set vm1 --remove-label team",
-                "ctl vm set vm1 --no-label team",
-            ),
             ("ctl volume ls", "ctl volume list"),
             (
-                "ctl volume rm data --keep-content",
+                "ctl volume rm data --keep-data",
                 "ctl volume delete data --keep-data",
             ),
         ] {

@@ -462,7 +462,9 @@ fn classify(addr: &str, status: &Status) -> CallError {
         }
         GrpcCode::Internal if transport => CallError::Unanswered(root_cause(status)),
         GrpcCode::Unimplemented => {
-            let message = format!("the controller at {addr} is too old for this request; upgrade it");
+            let message = format!(
+                "the controller at {addr} is too old for this request; upgrade it, first to release 0.3.0 if it is older than that"
+            );
             CallError::Refused(ApiError::new(Code::ProtocolVersion, message))
         }
         _ => CallError::Refused(ApiError::from(status)),

@@ -278,6 +278,11 @@ groups:
         annotations:
           summary: "{{ $labels.subject }} lacks a feature."
           runbook: docs/runbooks/alerts.md#a-host-lacks-a-feature
+      - alert: DroverReleaseTooOld
+        expr: subject:drover_problem:age_seconds{kind="release_too_old"} >= 60
+        annotations:
+          summary: "{{ $labels.subject }} runs a release that is too old."
+          runbook: docs/runbooks/alerts.md#an-agent-or-controller-is-too-old
       - alert: DroverDrainFailed
         expr: subject:drover_problem:age_seconds{kind="drain_failed"} >= 60
         annotations:

@@ -205,7 +205,7 @@ impl Controller {
                 credentials: self.credentials.clone(),
                 bmcs: Arc::new(SimulatedBmcs),
             };
-            let mut services = Services::start(&config, resources).await?;
+            let mut services = Services::start(&config, resources, Vec::new()).await?;
             services.set_backup_workers(Arc::new(Workers));
             services.set_notify_transport(Arc::new(Receivers));
             services.set_witness_addrs(witness_process::addrs(self.machine, config.second_ip.is_some()));

@@ -16,6 +16,7 @@ use parking_lot::Mutex;
 use prost::Message;
 
 use super::peer::Peer;
+use crate::releases::{PREVIOUS_LEVEL, too_old};
 
 /// Each peer's last reported feature level and certificate expiry (Unix seconds).
 #[derive(Debug, Default)]
@@ -26,8 +27,19 @@ pub(crate) struct Levels {
 
 impl Levels {
     pub(crate) fn note(&self, peer: u64, level: u32, certificate_until_s: u64) {
-        let mut reported = self.reported.lock();
-        reported.insert(peer, (level, certificate_until_s));
+        let before = self.reported.lock().insert(peer, (level, certificate_until_s));
+        if is_too_old(level) && before.is_none_or(|(before, _)| before != level) {
+            tracing::warn!(
+                "{}",
+                too_old(&format!("the controller with member id {peer}")).message
+            );
+        }
+    }
+
+    /// Whether the peer has last answered as a controller that is older than the previous release.
+    pub(crate) fn is_too_old(&self, peer: u64) -> bool {
+        let reported = self.reported.lock();
+        reported.get(&peer).is_some_and(|(level, _)| is_too_old(*level))
     }
 
     pub(crate) fn note_certificate(&self, peer: u64, certificate: CertificateInfo) {
@@ -84,6 +96,10 @@ impl Levels {
 fn own_level() -> u32 {
     let limit = drover_failpoints::resource_limit("FEATURE_LEVEL").and_then(|limit| limit.try_into().ok());
     FEATURE_LEVEL.min(limit.unwrap_or(u32::MAX))
+}
+
+fn is_too_old(level: u32) -> bool {
+    level < PREVIOUS_LEVEL && level < own_level()
 }
 
 /// Whether an administrator has pinned the cluster's feature level.

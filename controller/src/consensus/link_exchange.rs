@@ -17,7 +17,6 @@ use drover_proto::v1::{ControllerSecondIp, ExchangeLinksRequest, LinkReport};
 use drover_state::State;
 use futures_util::future::join_all;
 use tokio::time::{Instant, sleep_until, timeout_at};
-use tonic::Code;
 
 use super::Consensus;
 use super::channels::Channels;
@@ -192,9 +191,6 @@ impl Exchange {
                 match timeout_at(until, client.exchange_links(request)).await {
                     Ok(Ok(answer)) if formation.check_metadata(answer.metadata()).is_ok() => {
                         reports.note(&peer.addr, answer.into_inner());
-                    }
-                    Ok(Err(status)) if status.code() == Code::Unimplemented => {
-                        reports.note(&peer.addr, LinkReport::default());
                     }
                     _ => return None,
                 }

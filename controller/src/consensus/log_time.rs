@@ -133,7 +133,7 @@ impl LogTime {
         }
     }
 
-    /// Advances the log time from a peer's message. Older versions send no clocks.
+    /// Advances the log time from a peer's message.
     pub(crate) fn on_message(&self, clocks: Option<Clocks>) {
         if let Some(clocks) = clocks.filter(|clocks| clocks.log_ms > 0) {
             let mut known = self.0.lock();

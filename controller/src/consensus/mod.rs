@@ -316,6 +316,11 @@ impl Consensus {
         self.inner.contacts.levels.common(&self.peers(), self.inner.me.id)
     }
 
+    /// Whether the member `id` is older than the previous release. Only the leader's answer is current.
+    pub(crate) fn is_too_old(&self, id: u64) -> bool {
+        self.inner.contacts.levels.is_too_old(id)
+    }
+
     /// Whether an administrator keeps the feature level from rising.
     pub fn holds_feature_level(&self) -> bool {
         self.read(is_held)

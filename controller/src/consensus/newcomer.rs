@@ -118,9 +118,7 @@ impl Newcomer {
 
     /// Chooses the id of the new Raft group and stores it before the first log entry.
     async fn found(&self, log: &mut Log) -> Result<(), ApiError> {
-        // Use id 0 if a peer runs an older version, which would reject all calls that carry a group id.
-        let id = if self.was_proposed(0) { 0 } else { self.proposal };
-        if self.formation.settle(id) && id != 0 {
+        if self.formation.settle(self.proposal) && self.proposal != 0 {
             let saved = log.save_vote(&Vote::default()).await;
             saved.map_err(|error| {
                 ApiError::new(Code::Internal, format!("cannot form the cluster: {error}"))

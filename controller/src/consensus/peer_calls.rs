@@ -57,8 +57,8 @@ impl PeerCalls {
             .map(RaftClient::new)
     }
 
-    /// Whether enough of `peers` would vote for `me` in the term after `term`, with `last` as its last entry. Older
-    /// members without pre-vote count as yes.
+    /// Whether enough of `peers` would vote for `me` in the term after `term`, with `last` as its last entry. A member
+    /// that is too old for a pre-vote counts as yes, so that it cannot prevent an election.
     pub(crate) async fn pre_vote(
         &mut self,
         me: u64,
@@ -190,8 +190,7 @@ impl PeerCalls {
         notified.join_all().await;
     }
 
-    /// Asks `peers` whether their data folders contain entries of the cluster. Unreachable and older peers are left
-    /// out.
+    /// Asks `peers` whether their data folders contain entries of the cluster. Unreachable peers are left out.
     pub(crate) async fn recall<'a>(
         &mut self,
         question: v1::RecallRequest,

@@ -7,6 +7,7 @@ use drover_views::lost_link_name;
 use super::finding::{Finding, Origin, Sources, host_subject, listed, reference};
 use super::kinds::{self, ProblemKind};
 use crate::consensus::log_time::SKEW_MS_MAX;
+use crate::releases::too_old;
 
 const CLUSTER: &str = "cluster";
 const DAY_S: u64 = 86_400;
@@ -132,6 +133,11 @@ fn of_controllers(state: &State, sources: &Sources) -> Vec<Finding> {
             let finding = Finding::new(&kinds::CONTROLLER_UNREACHABLE, &subject, title);
             let detail = format!("it does not answer at {}", controller.addr);
             found.push(finding.detail(detail).on_host(machine));
+        }
+        if controller.is_too_old {
+            let title = format!("Controller {name} is too old");
+            let detail = too_old("its program").message;
+            found.push(Finding::new(&kinds::RELEASE_TOO_OLD, &subject, title).detail(detail));
         }
         let skew_ms = controller.clock_skew_ms;
         if skew_ms.unsigned_abs() > SKEW_MS_MAX {

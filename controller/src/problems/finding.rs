@@ -43,6 +43,8 @@ pub(crate) struct Controller {
     /// Unix seconds. 0: unknown.
     pub(crate) certificate_until_s: u64,
     pub(crate) clock_skew_ms: i64,
+    /// Whether it is older than the previous release.
+    pub(crate) is_too_old: bool,
 }
 
 /// What may explain a problem.

@@ -11,6 +11,7 @@ use super::causes::{Causes, Loss};
 use super::finding::{Finding, Origin, Sources, host_subject, listed, reference};
 use super::kinds::{self, ProblemKind};
 use crate::host_facts::{DOMAIN_KEYS, check_unreachable, name_of};
+use crate::releases::check_agent;
 
 /// Use of a connection table above which it is nearly full, in percent. A full one drops new connections.
 const CONNECTIONS_PERCENT_MAX: u64 = 80;
@@ -144,6 +145,15 @@ fn add_own(host: &Host, found: &mut Vec<Finding>) {
             host,
             &format!("has lost its {link} link"),
         ));
+    }
+    // A host that is away may have been upgraded since it registered.
+    if let Some(Err(fault)) = host
+        .spec
+        .as_ref()
+        .filter(|_| host.is_reachable())
+        .map(check_agent)
+    {
+        found.push(of_host(&kinds::RELEASE_TOO_OLD, host, "has too old an agent").detail(fault.message));
     }
     if host.quarantined_ms != 0 {
         let finding = of_host(&kinds::HOST_QUARANTINED, host, "is quarantined").since(host.quarantined_ms);

@@ -120,6 +120,8 @@ kinds! {
         "hosts are quarantined", "find out from `ctl events` and the host's journal why it was lost";
     HOST_FEATURE = "host_feature", Warning, 300, None, "a-host-lacks-a-feature",
         "hosts lack a feature", "run `ctl host check` for the remedy";
+    RELEASE_TOO_OLD = "release_too_old", Warning, 60, None, "an-agent-or-controller-is-too-old",
+        "agents or controllers are too old", "upgrade it to the previous release, and then to this one";
     DRAIN_FAILED = "drain_failed", Warning, 60, None, "a-drain-has-failed",
         "hosts could not be drained", "remove the cause and repeat `ctl host drain`, or run `ctl host restore`";
     BMC_UNUSABLE = "bmc_unusable", Warning, 60, Some("DroverBmcUnusable"), "droverbmcunusable",

@@ -92,7 +92,7 @@ impl Leases {
             self.inquiry.is_lost(host, received) || replaced.contains(&(host, received))
         };
         let leases = &self.memory.leases;
-        let lost = leases.begin_host_down_by(self.term, hosts(state), timeout(state), now, is_lost);
+        let lost = leases.begin_host_down(self.term, hosts(state), timeout(state), now, is_lost);
         if lost.is_empty() {
             let ended = self.end_runs(state);
             let notes = state
@@ -225,7 +225,7 @@ impl Leases {
         let (leases, inquiry) = (&self.memory.leases, &self.inquiry);
         let is_lost = |host: &str, received: Instant| inquiry.is_lost(host, received);
         let silence_by = |heard: &dyn Fn(&str) -> Option<Instant>| {
-            leases.mass_silence_by(self.term, hosts(state), timeout(state), now, is_lost, heard)
+            leases.mass_silence(self.term, hosts(state), timeout(state), now, is_lost, heard)
         };
         // Also begin if most heartbeats have just stopped, whatever the witnesses heard. An idle host calls no witnesses.
         let of_leader = || silence_by(&|_| None).filter(|silence| now <= silence.since + 2 * timeout(state));

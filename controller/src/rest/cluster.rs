@@ -8,7 +8,7 @@ use drover_proto::v1::{
 };
 use drover_proto::{ApiError, Code, feature_hold};
 use drover_state::Revised;
-use drover_views::requests::{MigrationPolicyChange, check_team_images_applied};
+use drover_views::requests::MigrationPolicyChange;
 use drover_views::{BalanceMoveView, ClusterView, PolicyView, WitnessMode};
 use serde::{Deserialize, Serialize};
 use utoipa::{IntoParams, ToSchema};
@@ -114,10 +114,7 @@ async fn change_settings(call: Call, Input(change): Input<SettingsChange>) -> An
             hosts: choice.hosts.unwrap_or_default(),
         }),
     };
-    let changed: Answer<ClusterView> = answer(call.api.update_settings(call.with(request))).await;
-    let cluster = changed?;
-    check_team_images_applied(change.team_images, cluster.settings.team_images)?;
-    Ok(cluster)
+    answer(call.api.update_settings(call.with(request))).await
 }
 
 /// A request to hold or release the feature level.

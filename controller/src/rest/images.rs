@@ -3,11 +3,9 @@
 use axum::Json;
 use axum::extract::{MatchedPath, Request, State};
 use drover_proto::v1::controller_server::Controller;
-use drover_proto::v1::{
-    DeleteImageRequest, ImportImageRequest, ImportImageResponse, ListHostsRequest, ListImagesRequest,
-};
+use drover_proto::v1::{DeleteImageRequest, ImportImageRequest, ImportImageResponse, ListImagesRequest};
 use drover_proto::{ApiError, Code};
-use drover_views::{HostView, ImageChangeView, ImageView};
+use drover_views::{ImageChangeView, ImageView};
 use futures_util::stream::unfold;
 use serde::Deserialize;
 use tonic::Status;
@@ -38,25 +36,8 @@ list_query! { ImageQuery of "images" {} }
 #[utoipa::path(get, path = "/images", params(ImageQuery), responses((status = 200, body = Page<ImageView>)))]
 async fn list_images(call: Call, Params(query): Params<ImageQuery>) -> Answer<Page<ImageView>> {
     let allow_stale = query.allow_stale();
-    let listed = call
-        .api
-        .list_images(call.with(ListImagesRequest { allow_stale }))
-        .await;
-    let images: Vec<ImageView> = match listed {
-        Ok(listed) => listed
-            .into_inner()
-            .images
-            .into_iter()
-            .map(ImageView::from)
-            .collect(),
-        // Fall back to the host list, because an older leader does not support listing images.
-        Err(refused) if ApiError::from(&refused).code == Code::ProtocolVersion => {
-            let listed = message(call.api.list_hosts(call.with(ListHostsRequest { allow_stale }))).await?;
-            let hosts: Vec<_> = listed.hosts.into_iter().map(HostView::from).collect();
-            ImageView::of_hosts(&hosts)
-        }
-        Err(refused) => return Err(refused.into()),
-    };
+    let listed = message(call.api.list_images(call.with(ListImagesRequest { allow_stale }))).await?;
+    let images: Vec<ImageView> = listed.images.into_iter().map(ImageView::from).collect();
     let key = |image: &ImageView| format!("{} {}", image.image.name, image.image.blake3);
     query.part().answer(images, key)
 }

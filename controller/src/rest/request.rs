@@ -63,12 +63,6 @@ impl Call {
     pub(super) fn id(&self) -> String {
         self.id.clone()
     }
-
-    /// Prepares the next step of a multi-step change: derives a new id and drops `If-Match`, as the revision has changed.
-    pub(super) fn next_step(&mut self) {
-        self.id.push('+');
-        self.caller.if_match = None;
-    }
 }
 
 impl FromRequestParts<Rest> for Call {

@@ -1,21 +1,20 @@
 //! Routes for VMs.
 
 use axum::response::IntoResponse;
+use drover_proto::rpc;
 use drover_proto::v1::controller_server::Controller;
 use drover_proto::v1::{
     DeleteVmRequest, ExplainPlacementRequest, GetGuestInfoRequest, GetHostRequest, GetVmCrashRequest,
     GetVmRequest, ListVmsRequest, RenameVmRequest, RestartVmRequest, SendNmiRequest, ShutdownVmRequest,
-    StartVmRequest, StopVmRequest, UpdateVmRequest, Vm,
+    StartVmRequest, StopVmRequest, Vm,
 };
-use drover_proto::{ApiError, Code, rpc};
 use drover_state::Revised;
-use drover_views::requests::{FallbackStep, NewClone, NewVm, VmChange, fallback_steps};
+use drover_views::requests::{NewClone, NewVm, VmChange};
 use drover_views::{
     CrashConsoleView, ExplanationView, GUEST_REPORT_TIMEOUT, GuestView, OperationView, VmState, VmView,
 };
 use serde::Deserialize;
 use tokio::time::timeout;
-use tonic::{Response, Status};
 use utoipa::{IntoParams, ToSchema};
 use utoipa_axum::router::OpenApiRouter;
 use utoipa_axum::routes;
@@ -25,7 +24,6 @@ use super::error::RestError;
 use super::etag::{Tagged, tagged};
 use super::list::{ListQuery, Page, list_query};
 use super::request::{Answer, At, Call, Input, Nothing, Params, answer, message};
-use crate::api::is_asked_for;
 
 pub(super) fn routes() -> OpenApiRouter<Rest> {
     OpenApiRouter::new()
@@ -67,9 +65,7 @@ async fn list_vms(call: Call, Params(query): Params<VmQuery>) -> Answer<Page<VmV
         label: query.label.clone(),
         search: query.search.clone(),
     };
-    let mut vms = message(call.api.list_vms(call.with(request.clone()))).await?.vms;
-    // Filter again, because a leader with an older version ignores the filters.
-    vms.retain(|vm| is_asked_for(&request, vm, vm.state()));
+    let vms = message(call.api.list_vms(call.with(request))).await?.vms;
     let name = |vm: &Vm| vm.spec.as_ref().map(|spec| spec.name.clone()).unwrap_or_default();
     part.answer(vms, name)
 }
@@ -125,9 +121,7 @@ async fn get_vm(call: Call, At(name): At<String>) -> Result<impl IntoResponse, R
 
 /// Change a VM
 ///
-/// All changes are applied, or none. Until all controllers are upgraded, CPU profile, boot options, CD, kernel, initrd,
-/// command line and cloud-init cannot be changed, and the rest is applied in up to three steps, of which `If-Match` guards
-/// the first.
+/// All changes are applied, or none.
 #[utoipa::path(patch, path = "/vms/{vm}", request_body = VmChange, responses((status = 200, body = VmView, headers(("ETag" = String, description = "Revision, for `If-Match`")))))]
 async fn change_vm(
     call: Call,
@@ -135,7 +129,8 @@ async fn change_vm(
     Input(change): Input<VmChange>,
 ) -> Result<Tagged<VmView>, RestError> {
     let field = rules_field(change.placement_rules.is_some());
-    match update(call, change.request(name)?).await {
+    let request = call.change::<rpc::UpdateVm>(change.request(name)?);
+    match call.api.update_vm(request).await {
         Ok(vm) => Ok(tagged(&revision_of(vm.get_ref()), vm.into_inner().into())),
         Err(status) => Err(RestError::from(status)
             .rename_field("rules", field)
@@ -146,26 +141,6 @@ async fn change_vm(
 
 fn revision_of(vm: &Vm) -> String {
     vm.spec.as_ref().map(Revised::revision).unwrap_or_default()
-}
-
-/// Sends `UpdateVm`, or its fallback if a controller is too old for it.
-async fn update(mut call: Call, request: UpdateVmRequest) -> Result<Response<Vm>, Status> {
-    let api = call.api.clone();
-    let mut result = api.update_vm(call.change::<rpc::UpdateVm>(request.clone())).await;
-    if matches!(&result, Err(status) if ApiError::from(status).code == Code::ProtocolVersion) {
-        for step in fallback_steps(request) {
-            let sent = match step {
-                FallbackStep::Spec(part) => api.change_vm(call.change::<rpc::ChangeVm>(part)),
-                FallbackStep::Availability(part) => {
-                    api.set_vm_availability(call.change::<rpc::SetVmAvailability>(part))
-                }
-                FallbackStep::Memory(part) => api.set_vm_memory(call.change::<rpc::SetVmMemory>(part)),
-            };
-            result = Ok(sent.await?);
-            call.next_step();
-        }
-    }
-    result
 }
 
 #[derive(Debug, Deserialize, IntoParams)]

@@ -21,7 +21,6 @@ use super::error::RestError;
 use super::etag::{Tagged, tagged};
 use super::list::{ListQuery, Page, list_query};
 use super::request::{Answer, At, Call, Input, Nothing, Params, answer, message};
-use crate::api::volume_matches;
 
 pub(super) fn routes() -> OpenApiRouter<Rest> {
     OpenApiRouter::new()
@@ -54,11 +53,7 @@ async fn list_volumes(call: Call, Params(query): Params<VolumeQuery>) -> Answer<
         pool: query.pool.clone(),
         search: query.search.clone(),
     };
-    let mut volumes = message(call.api.list_volumes(call.with(request.clone())))
-        .await?
-        .volumes;
-    // Filter again, because a leader with an older version ignores the filters.
-    volumes.retain(|volume| volume_matches(&request, volume));
+    let volumes = message(call.api.list_volumes(call.with(request))).await?.volumes;
     let hosts = match call
         .api
         .list_hosts(call.with(ListHostsRequest { allow_stale }))

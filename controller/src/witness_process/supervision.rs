@@ -97,7 +97,7 @@ impl WitnessProcess {
         })?)
     }
 
-    /// The addresses for [`Controller::start_with_witness`]. Empty: there is no witness process.
+    /// The addresses for [`Controller::start`]. Empty: there is no witness process.
     pub fn addrs(&self) -> Vec<String> {
         self.addrs.clone()
     }

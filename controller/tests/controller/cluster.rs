@@ -301,7 +301,10 @@ async fn controller_does_not_start_with_a_foreign_certificate_or_data_dir() {
     let refusal = async |config: &drover_controller::config::Config| {
         format!(
             "{:#}",
-            Controller::start(config).await.err().expect("it must not start")
+            Controller::start(config, Vec::new())
+                .await
+                .err()
+                .expect("it must not start")
         )
     };
     // Startup must reject another controller's certificate.
@@ -320,14 +323,14 @@ async fn controller_does_not_start_with_a_foreign_certificate_or_data_dir() {
     let refused = refusal(&config).await;
     assert!(refused.contains("other") && refused.contains("test"), "{refused}");
     // Startup must reject another member's data folder.
-    let started = Controller::start(&files.config(1)).await.unwrap();
+    let started = Controller::start(&files.config(1), Vec::new()).await.unwrap();
     started.stop().await;
     let mut config = files.config(0);
     config.data_dir = files.config(1).data_dir;
     let refused = refusal(&config).await;
     assert!(refused.contains("belongs to controller 2"), "{refused}");
     // Startup must reject a data folder that is already in use.
-    let started = Controller::start(&files.config(2)).await.unwrap();
+    let started = Controller::start(&files.config(2), Vec::new()).await.unwrap();
     let mut config = files.config(2);
     config.listen.set_port(0);
     let refused = refusal(&config).await;

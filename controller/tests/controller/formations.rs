@@ -314,7 +314,10 @@ async fn a_snapshot_that_cannot_be_installed_leaves_the_log_in_place() {
     );
     purged.recv().unwrap().unwrap();
     drop(store);
-    let refused = Controller::start(&cluster.files.config(0)).await.err().unwrap();
+    let refused = Controller::start(&cluster.files.config(0), Vec::new())
+        .await
+        .err()
+        .unwrap();
     assert!(
         format!("{refused:#}").contains("`ctl controller replace`"),
         "{refused:#}"

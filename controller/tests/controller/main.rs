@@ -36,6 +36,7 @@ mod slow_callers;
 mod slow_disks;
 mod support;
 mod teams;
+mod too_old;
 mod two_links;
 mod vms;
 mod watches;

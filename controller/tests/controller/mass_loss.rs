@@ -48,16 +48,25 @@ impl Leader {
         }
     }
 
+    fn has_expired(&self, ms: u64) -> impl Fn(&str, Instant) -> bool {
+        move |_, received| self.at(ms).saturating_duration_since(received) > TIMEOUT
+    }
+
     fn expired(&self, ms: u64) -> Vec<String> {
         self.leases
-            .begin_host_down(1, self.hosts.clone(), TIMEOUT, self.at(ms))
+            .begin_host_down(1, self.hosts.clone(), TIMEOUT, self.at(ms), self.has_expired(ms))
     }
 
     /// Returns (lost hosts, total hosts) if there is a mass loss at time `ms`.
     fn lost(&self, ms: u64) -> Option<(u32, u32)> {
-        let silence = self
-            .leases
-            .mass_silence(1, self.hosts.clone(), TIMEOUT, self.at(ms));
+        let silence = self.leases.mass_silence(
+            1,
+            self.hosts.clone(),
+            TIMEOUT,
+            self.at(ms),
+            self.has_expired(ms),
+            |_| None,
+        );
         silence.map(|silence| (silence.lost, silence.hosts))
     }
 }

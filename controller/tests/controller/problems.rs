@@ -11,7 +11,12 @@ use crate::support::{Cluster, soon, usual};
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// Waits until the controller `at` lists a problem of this kind, and returns the whole list.
-async fn listing(cluster: &Cluster, at: usize, allow_stale: bool, kind: &str) -> v1::ListProblemsResponse {
+pub async fn listing(
+    cluster: &Cluster,
+    at: usize,
+    allow_stale: bool,
+    kind: &str,
+) -> v1::ListProblemsResponse {
     let mut client = user(cluster, at);
     soon(kind, async {
         loop {

@@ -6,7 +6,7 @@ use crate::support::callers::{WAIT_MS, agent, beat, create, desired, granted, ho
 use crate::support::register;
 
 #[tokio::test(flavor = "multi_thread")]
-async fn peer_change_sends_delta_to_new_agents_and_full_state_to_old_agents() {
+async fn peer_change_is_sent_as_a_delta() {
     let (cluster, leader) = crate::vms::start().await;
     for number in 0..50 {
         cluster.propose(register(&format!("idle{number}"))).await;

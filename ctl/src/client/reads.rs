@@ -24,13 +24,9 @@ impl Client {
         })
     }
 
-    /// The cluster's feature level. Controllers of level 1 answer without telling it, and those of level 0 do not answer.
+    /// The cluster's feature level.
     pub async fn feature_level(&self) -> Result<u32> {
-        match self.ask::<rpc::WhoAmI>(Default::default()).await {
-            Ok(who) => Ok(who.feature_level.max(1)),
-            Err(failure) if failure.code == Code::ProtocolVersion.as_str() => Ok(0),
-            Err(failure) => Err(failure),
-        }
+        Ok(self.ask::<rpc::WhoAmI>(Default::default()).await?.feature_level)
     }
 
     /// The controllers and the leader.

@@ -3,8 +3,8 @@
 use std::time::Duration;
 
 use clap::Subcommand;
-use drover_proto::{Code, rpc, v1};
-use drover_views::{ClusterView, ProblemListView};
+use drover_proto::{rpc, v1};
+use drover_views::ProblemListView;
 
 use super::Session;
 use super::silence::{self, SilenceCommand};
@@ -41,55 +41,24 @@ async fn list(session: &Session) -> Result<()> {
     let list = ProblemListView::from(session.client.ask::<rpc::ListProblems>(request).await?);
     session.out.list(&list.problems)?;
     explain(session.out, &list);
-    // Scripts get this warning too, because they would take an empty list for good news.
-    if let Some(why) = &list.incomplete {
-        Output::warn(why);
-    }
     Ok(())
 }
 
-/// Notes the problems below the status of `cluster`. `allow_stale`: the status is not the leader's. Returns whether the
-/// controller is too old to list them.
-pub async fn remark_on_cluster(session: &Session, cluster: &ClusterView, allow_stale: bool) -> bool {
-    let out = session.out;
-    if !out.is_verbose() {
-        return false;
+/// Notes the problems below the cluster's status. `allow_stale`: the status is not the leader's.
+pub async fn remark_on_cluster(session: &Session, allow_stale: bool) {
+    if !session.out.is_verbose() {
+        return;
     }
     let request = v1::ListProblemsRequest { allow_stale };
     let asked =
         (session.client).ask_with::<rpc::ListProblems>(request, RetryPolicy::ONE_ROUND, REMARK_TIMEOUT);
-    let answer = Box::pin(asked).await.map(ProblemListView::from);
-    let is_too_old = (answer.as_ref()).is_err_and(|failure| failure.code == Code::ProtocolVersion.as_str());
-    let (listed, incomplete) = match answer {
-        Ok(list) => {
-            explain(out, &list);
-            (list.problems, list.incomplete)
-        }
-        Err(_) if is_too_old => (
-            Vec::new(),
-            Some(
-                "the controller is too old to list all problems; see `ctl host list` and `ctl vm list`"
-                    .to_owned(),
-            ),
-        ),
-        Err(failure) => (
-            Vec::new(),
-            Some(format!("cannot list the problems: {}", failure.message)),
-        ),
-    };
-    let Some(why) = incomplete else { return false };
-    // An older leader reports these warnings only in its status.
-    for warning in cluster.availability.iter().flat_map(|found| &found.warnings) {
-        if listed.iter().all(|problem| problem.kind != warning.code) {
-            out.note(&format!("warning: {} [{}]", warning.message, warning.code));
-            out.note(&format!("    fix: {}", warning.remedy));
-        }
+    match Box::pin(asked).await.map(ProblemListView::from) {
+        Ok(list) => explain(session.out, &list),
+        Err(failure) => Output::warn(&format!("cannot list the problems: {}", failure.message)),
     }
-    Output::warn(&why);
-    is_too_old
 }
 
-/// Notes the detail, the remedy and the runbook of the first problems of each kind.
+/// Notes the detail, the remedy and the runbook of the first problems of each kind, and warns if the list is incomplete.
 fn explain(out: Output, list: &ProblemListView) {
     for group in list.problems.chunk_by(|one, next| one.kind == next.kind) {
         for problem in group.iter().take(NOTES_PER_KIND_MAX) {
@@ -111,5 +80,9 @@ fn explain(out: Output, list: &ProblemListView) {
                 kind.plural
             ));
         }
+    }
+    // Scripts get this warning too, because they would take an empty list for good news.
+    if let Some(why) = &list.incomplete {
+        Output::warn(why);
     }
 }

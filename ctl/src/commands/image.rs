@@ -24,7 +24,7 @@ use tokio::process::{Child, Command};
 use tokio::sync::mpsc;
 use tokio::time::timeout;
 
-use super::{Session, host};
+use super::Session;
 use crate::bar::Bar;
 use crate::client::RetryPolicy;
 use crate::confirm::Consent;
@@ -114,14 +114,8 @@ pub async fn run(session: &Session, command: ImageCommand) -> Result<()> {
 
 /// The images that the user sees.
 async fn list(session: &Session) -> Result<Vec<ImageView>> {
-    match session.client.ask::<rpc::ListImages>(Default::default()).await {
-        Ok(listed) => Ok(listed.images.into_iter().map(ImageView::from).collect()),
-        // Older controllers lack the method.
-        Err(failure) if failure.code == Code::ProtocolVersion.as_str() => {
-            Ok(ImageView::of_hosts(&host::views(session).await?))
-        }
-        Err(failure) => Err(failure),
-    }
+    let listed = session.client.ask::<rpc::ListImages>(Default::default()).await?;
+    Ok(listed.images.into_iter().map(ImageView::from).collect())
 }
 
 /// Deletes an image from all hosts.

@@ -119,10 +119,13 @@ pub(super) async fn changed(session: &Session, network: v1::Network) -> NetworkV
 }
 
 async fn list(session: &Session, name: Option<String>) -> Result<()> {
-    let mut ports = published_ports(session).await?;
+    let mut ports = session
+        .client
+        .ask::<rpc::ListPortForwards>(Default::default())
+        .await?
+        .forwards;
     if let Some(name) = name {
         ports.retain(|port| port.network == name);
-        // An older controller lists no networks for a team, which then gets an empty list.
         if ports.is_empty()
             && let Ok(known) = session.client.ask::<rpc::ListNetworks>(Default::default()).await
             && known.networks.iter().all(|network| network.name != name)
@@ -138,30 +141,6 @@ async fn list(session: &Session, name: Option<String>) -> Result<()> {
         forward,
     });
     session.out.list(&rows.collect::<Vec<_>>())
-}
-
-/// The forwards that the user may see. An older controller lists them only as part of its networks.
-async fn published_ports(session: &Session) -> Result<Vec<v1::PublishedPort>> {
-    let client = &session.client;
-    match client.ask::<rpc::ListPortForwards>(Default::default()).await {
-        Err(failure) if failure.code == Code::ProtocolVersion.as_str() => {}
-        answer => return Ok(answer?.forwards),
-    }
-    let mut ports = Vec::new();
-    for network in client
-        .ask::<rpc::ListNetworks>(Default::default())
-        .await?
-        .networks
-    {
-        let view = NetworkView::from(network.clone());
-        ports.extend(network.forwards.into_iter().map(|forward| v1::PublishedPort {
-            network: view.name.clone(),
-            forward: Some(forward),
-            at: entrance(&view).unwrap_or_default().to_owned(),
-            address: view.floating_address.clone().unwrap_or_default(),
-        }));
-    }
-    Ok(ports)
 }
 
 /// The address or host that clients connect to.

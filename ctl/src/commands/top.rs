@@ -92,7 +92,9 @@ fn list<T: Tabular + From<v1::CurrentLoad>>(
             .as_ref()
             .map(|host| format!(" for VMs on a host named {host:?}"))
             .unwrap_or_default();
-        session.out.note(&format!("no load was reported{place}; figures appear within 20 s of a start or an election, and older agents report none"));
+        session.out.note(&format!(
+            "no load was reported{place}; figures appear within 20 s of a start or an election"
+        ));
     }
     rows.sort_by(|a, b| args.sort.of(load(b)).total_cmp(&args.sort.of(load(a))));
     rows.truncate(args.limit.unwrap_or(usize::MAX));

@@ -7,7 +7,7 @@ use drover_views::requests::NewVolume;
 use drover_views::{VolumeState, VolumeView};
 
 use super::operation::follow::{Started, with_wait_hint};
-use super::operation::legacy::Job;
+use super::operation::unrecorded::Job;
 use super::{Session, deletion, pool, pool_scan, trash, volume_export, volume_move};
 use crate::client::RetryPolicy;
 use crate::confirm::Consent;
@@ -65,7 +65,7 @@ pub enum VolumeCommand {
         /// Name of the volume
         volume: String,
         /// Keep the volume's file in the pool for good, outside the trash
-        #[arg(long, alias = "keep-content")]
+        #[arg(long)]
         keep_data: bool,
         /// Whether to prompt
         #[command(flatten)]
@@ -222,7 +222,6 @@ async fn create(session: &Session, args: CreateVolumeArgs) -> Result<()> {
         no_wait,
         timeout,
     } = args;
-    let source = (image.clone(), nbd.is_some());
     let new = NewVolume {
         name,
         pool,
@@ -235,12 +234,6 @@ async fn create(session: &Session, args: CreateVolumeArgs) -> Result<()> {
     let required = drover_proto::levels::of_new_volume(request.volume.as_ref());
     session.client.check_level(required).await?;
     let mut view = VolumeView::from(session.client.ask::<rpc::CreateVolume>(request).await?);
-    if (view.image.clone(), view.export.is_some()) != source {
-        // It is empty, and nobody has it.
-        delete(session, &view.name, Data::Kept).await?;
-        let message = "the controllers are too old for such volumes; upgrade them";
-        return Err(CliError::with_code(Exit::Refused, Code::ProtocolVersion, message));
-    }
     if !no_wait && view.state == VolumeState::Importing {
         view = imported(session, &view, timeout.deadline()).await?;
     }

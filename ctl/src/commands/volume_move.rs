@@ -1,13 +1,11 @@
 //! `ctl volume move`
 
-use std::collections::BTreeSet;
-
 use clap::Args;
 use drover_proto::{rpc, v1};
 use drover_views::VolumeView;
 
 use super::operation::follow::{Started, with_wait_hint};
-use super::operation::legacy::Job;
+use super::operation::unrecorded::Job;
 use super::{Session, pool};
 use crate::failure::{CliError, Result};
 use crate::wait::{Deadline, TimeoutArg, Wait};
@@ -88,46 +86,31 @@ fn highly_available_spec(vm: &v1::Vm) -> Option<&v1::VmSpec> {
 pub async fn warn_if_no_failover(session: &Session, vm: &v1::Vm) {
     if let Some(spec) = highly_available_spec(vm) {
         let read = session.client.vm(&spec.name).await;
-        warn_of_failover_obstacle(session, read.as_ref().unwrap_or(vm)).await;
+        warn_of_failover_obstacle(session, read.as_ref().unwrap_or(vm));
     }
 }
 
 /// Says so if the VM is restarted after a failure, but no other host would start it.
-pub async fn warn_of_failover_obstacle(session: &Session, vm: &v1::Vm) {
+pub fn warn_of_failover_obstacle(session: &Session, vm: &v1::Vm) {
     let Some(spec) = highly_available_spec(vm) else {
         return;
     };
     if let Some(why) = &vm.no_failover {
-        return session.out.note(&match spec.restart() {
+        session.out.note(&match spec.restart() {
             v1::RestartPolicy::Auto if vm.own_host_only() != v1::FailoverObstacle::Unspecified => {
                 format!("{} restarts only on its own host: {}", spec.name, why.message)
             }
             _ => format!("warning: {} cannot fail over: {}", spec.name, why.message),
         });
     }
-    // Older controllers report no obstacle.
-    if spec.disks.is_empty() || spec.restart() == v1::RestartPolicy::Auto {
-        return;
-    }
-    let volumes = session.client.volumes().await.unwrap_or_default();
-    let own = (volumes.iter()).filter(|volume| spec.disks.iter().any(|disk| disk.volume == volume.name));
-    let pools: BTreeSet<&str> = own.map(|volume| volume.pool.as_str()).collect();
-    warn_of_local_pools(session, &pools).await;
 }
 
-/// Warns if only one host has the pool.
+/// Warns if only one host has the pool. The change was accepted, so errors do not matter here.
 pub async fn warn_if_local(session: &Session, name: &str) {
-    warn_of_local_pools(session, &BTreeSet::from([name])).await;
-}
-
-/// The change was accepted, so errors do not matter here.
-async fn warn_of_local_pools(session: &Session, names: &BTreeSet<&str>) {
-    for pool in pool::list(session).await.unwrap_or_default() {
-        if !pool.shared && names.contains(pool.name.as_str()) {
-            let name = pool.name;
-            let warning =
-                format!("warning: only one host has pool {name}; a VM with a volume there cannot fail over");
-            session.out.note(&warning);
-        }
+    let pools = pool::list(session).await.unwrap_or_default();
+    if pools.iter().any(|pool| !pool.shared && pool.name == name) {
+        let warning =
+            format!("warning: only one host has pool {name}; a VM with a volume there cannot fail over");
+        session.out.note(&warning);
     }
 }

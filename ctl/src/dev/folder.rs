@@ -27,7 +27,6 @@ use nix::fcntl::{Flock, FlockArg};
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
-use super::emulated::EmulatedHosts;
 use crate::client::request_id;
 use crate::context::DEV_CONTEXT_FILE;
 use crate::failure::{CliError, Exit, Result};
@@ -137,8 +136,7 @@ impl Folder {
     /// The folder at `root`, made when it is not there, with hosts that are emulated or not and have these pools.
     pub fn open_or_create(root: &Path, emulated: bool, pools: Pools) -> Result<Self> {
         if let Some(mut folder) = Self::open(root)? {
-            let is_machine_running = EmulatedHosts::new(&folder).process().is_some();
-            if folder.plan.add_missing_ports(is_machine_running)? {
+            if folder.plan.add_missing_ports()? {
                 write_json(&folder.root.join("dev.json"), &json!(folder.plan))?;
             }
             return Ok(folder);
@@ -266,17 +264,12 @@ impl Plan {
             emulated,
             pools,
         };
-        plan.add_missing_ports(false)?;
+        plan.add_missing_ports()?;
         Ok(plan)
     }
 
     /// Chooses the ports that a new plan lacks, or one of an older version. Returns whether there were any.
-    fn add_missing_ports(&mut self, is_machine_running: bool) -> Result<bool> {
-        // A running emulated machine keeps the `ctl` that booted it, which may refuse the key `controller_witness_ports`.
-        let controller_witnesses = match is_machine_running {
-            true => self.controller_witness_ports.len(),
-            false => self.controllers.len(),
-        };
+    fn add_missing_ports(&mut self) -> Result<bool> {
         let before = self.clone();
         let mut taken: Vec<u16> = self
             .controllers
@@ -287,7 +280,7 @@ impl Plan {
         for (ports, count) in [
             (&mut self.api_ports, self.controllers.len()),
             (&mut self.witness_ports, self.hosts.len()),
-            (&mut self.controller_witness_ports, controller_witnesses),
+            (&mut self.controller_witness_ports, self.controllers.len()),
         ] {
             if ports.len() != count {
                 *ports = free_ports(count, &taken)?;
@@ -424,13 +417,11 @@ mod tests {
     }
 
     #[test]
-    fn older_plan_gets_controller_witness_ports_only_while_its_machine_is_off() {
+    fn older_plan_gets_controller_witness_ports_once() {
         let mut plan = Plan::choose(true, Pools::Shared).unwrap();
         plan.controller_witness_ports.clear();
-        assert!(!plan.add_missing_ports(true).unwrap());
-        assert!(json!(plan).get("controller_witness_ports").is_none());
-        assert!(plan.add_missing_ports(false).unwrap());
-        assert!(!plan.add_missing_ports(true).unwrap());
+        assert!(plan.add_missing_ports().unwrap());
+        assert!(!plan.add_missing_ports().unwrap());
         assert_eq!(plan.controller_witness_ports.len(), CONTROLLERS);
     }
 

@@ -200,10 +200,7 @@ async fn up(
     let programs = Programs::new();
     let vmm = programs.vmm()?;
     let lock = Folder::lock(root)?;
-    let mut folder = open_for_up(root, emulate, pools, out)?;
-    if !witnesses::is_supported_by(&programs.daemon(Kind::Controller)?) {
-        folder.plan.controller_witness_ports.clear();
-    }
+    let folder = open_for_up(root, emulate, pools, out)?;
     folder.prepare(if folder.plan.emulated {
         Path::new(emulated::VMM)
     } else {

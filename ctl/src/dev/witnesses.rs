@@ -1,19 +1,11 @@
 //! The witness processes of a development cluster, which outlive their controllers and so must be found on their own.
 
 use std::fs;
-use std::path::Path;
-use std::process::Command;
 
 use serde_json::Value;
 
 use super::folder::Folder;
 use super::process::{ProcessId, pids};
-
-/// Whether this controller program knows the key `witness_port`. Older ones refuse a configuration that has it.
-pub fn is_supported_by(controller: &Path) -> bool {
-    let help = Command::new(controller).arg("--help").output();
-    help.is_ok_and(|help| String::from_utf8_lossy(&help.stdout).contains("witness_port"))
-}
 
 /// The witness processes that run, each with its controller's name.
 pub fn running(folder: &Folder) -> Vec<(&str, ProcessId)> {

@@ -18,7 +18,7 @@ use crate::wait::WAIT_DEFAULT;
 
 pub const CONTROLLER_PORT: u16 = 7001;
 pub const AGENT_PORT: u16 = 7101;
-/// The default `witness_port` of a controller. The configuration omits that key, because older controllers refuse it.
+/// The default `witness_port` of a controller. The configuration omits that key.
 const WITNESS_PORT: u16 = 7103;
 pub const API_PORT: u16 = 7443;
 /// The user of the agent and its VMMs. Its group may read the configuration.

@@ -19,15 +19,8 @@ fn words(all: &[(bool, &'static str)]) -> Vec<&'static str> {
         .collect()
 }
 
-/// Each kind of the status's problems once. For older controllers, which send none, the other fields give the kinds.
+/// Each kind of the status's problems once.
 pub fn problem_kinds(status: &BackupStatusView) -> Vec<&str> {
-    if status.problems.is_empty() {
-        return words(&[
-            (status.overdue, problem::OVERDUE),
-            (status.failure.is_some(), problem::FAILED),
-            (status.maintenance_failure.is_some(), problem::MAINTENANCE_FAILED),
-        ]);
-    }
     let mut kinds: Vec<&str> = status.problems.iter().map(|found| found.kind.as_str()).collect();
     kinds.dedup();
     kinds

@@ -42,16 +42,8 @@ mod tests {
 
     #[test]
     fn every_row_has_a_cell_for_each_heading() {
-        let spec = v1::HostSpec {
-            images: vec![v1::Image::default()],
-            ..Default::default()
-        };
-        let host = HostView::from(v1::Host {
-            spec: Some(spec),
-            ..Default::default()
-        });
-        check(&ImageView::of_hosts(std::slice::from_ref(&host))[0]);
-        check(&host);
+        check(&ImageView::from(v1::ListedImage::default()));
+        check(&HostView::from(v1::Host::default()));
         check(&AuditView::from(v1::AuditRecord::default()));
         check(&drover_views::BackupPolicyView::from(v1::BackupPolicy::default()));
         check(&drover_views::BackupStatusView::from(v1::BackupStatus::default()));

@@ -60,21 +60,18 @@ fn scripts_are_warned_of_an_incomplete_list() {
 }
 
 #[test]
-fn an_older_controller_does_not_look_healthy() {
+fn a_controller_that_is_too_old_is_named_and_does_not_look_healthy() {
     let fake = Fake::start();
     fake.state().unknown_calls = vec!["list_problems"];
-    fake.state().availability = Some(v1::Availability {
-        warnings: vec![v1::AvailabilityWarning {
-            code: "failover_at_risk".into(),
-            ..Default::default()
-        }],
-        ..Default::default()
-    });
-    assert_ne!(fake.run("alert list").code, Some(0));
-    let status = fake.run("cluster status");
-    assert_eq!(status.code, Some(0));
-    assert!(
-        status.stderr.contains("[failover_at_risk]") && status.stderr.contains("too old"),
-        "{status:?}"
+    let message = format!(
+        "{} is too old for this request; upgrade it, first to release 0.3.0",
+        fake.addr
     );
+    for (line, code) in [("alert list", 1), ("cluster status", 0)] {
+        let ended = fake.run(line);
+        assert!(
+            ended.code == Some(code) && ended.stderr.contains(&message),
+            "{line}: {ended:?}"
+        );
+    }
 }

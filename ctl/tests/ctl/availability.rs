@@ -64,16 +64,8 @@ fn a_note_is_set_shown_as_text_and_removed() {
 }
 
 #[test]
-fn team_images_fail_if_the_controller_drops_them() {
+fn team_images_are_switched_on() {
     let fake = Fake::start();
-    fake.state().feature_level = 2;
-    assert_says(
-        &fake,
-        "cluster set --team-images on",
-        1,
-        "upgrade all controllers",
-    );
-    fake.state().feature_level = 3;
     assert_says(&fake, "cluster set --team-images on", 0, "team images: on");
 }
 
@@ -215,11 +207,8 @@ fn problems_of_a_host_that_is_up_are_shown() {
         ..host("host1")
     }];
     assert_says(&fake, "host list", 0, "up,data_folder_unusable,pool_lost");
-    fake.state().unknown_calls = vec!["list_problems"];
-    for line in ["host show host1", "cluster status"] {
-        assert_says(&fake, line, 0, "no space left");
-        assert_says(&fake, line, 0, "pool fast is lost");
-    }
+    assert_says(&fake, "host show host1", 0, "no space left");
+    assert_says(&fake, "host show host1", 0, "pool fast is lost");
 }
 
 #[test]

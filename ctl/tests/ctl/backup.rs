@@ -252,28 +252,6 @@ fn restore_prompt_says_what_happens_to_a_volume_that_is_out_of_reach() {
 }
 
 #[test]
-fn a_restore_warns_of_missing_images_below_level_4() {
-    let fake = cluster();
-    for (level, time_ms, warns) in [(3, 9, false), (3, 20, true), (4, 20, false)] {
-        fake.state().feature_level = level;
-        fake.state().events = vec![v1::Event {
-            seq: 900,
-            time_ms,
-            kind: "backup.image_missing".to_owned(),
-            message: "host2 lacks the kernel".to_owned(),
-            ..Default::default()
-        }];
-        fake.state().operation = vec![v1::OperationRecord {
-            created_ms: 10,
-            changed_ms: 20,
-            ..operation(Succeeded)
-        }];
-        let ended = succeeds(&fake, "backup restore shop@latest --as vm1");
-        assert_eq!(ended.stderr.contains("lacks the kernel"), warns, "{ended:?}");
-    }
-}
-
-#[test]
 fn a_restore_prints_the_notes_of_its_operation() {
     let fake = cluster();
     let notes = [
@@ -537,8 +515,6 @@ fn a_backup_is_ok_only_with_a_policy() {
 #[test]
 fn status_shows_every_problem() {
     let fake = cluster();
-    fake.state().backups.statuses[1].failure = Some(reason(Code::StoreFull, "no room"));
-    assert_says(&fake, "backup status", 0, "the last backup failed: no room");
     fake.state().backups.statuses[1].problems = vec![
         problem("damaged", "a pack is lost"),
         problem("failed", "first"),

@@ -30,19 +30,16 @@ fn a_vm_is_created_with_only_a_cd_and_gets_no_seed_disk() {
 }
 
 #[test]
-fn an_older_controller_gets_no_vm_that_it_would_boot_in_another_way() {
-    for unknown_calls in [vec![], vec!["who_am_i"]] {
-        let fake = Fake::start();
-        fake.state().unknown_calls = unknown_calls;
-        fake.state().feature_level = 0;
-        for option in ["--boot uefi", "--cdrom setup.iso"] {
-            let ended = fake.run(&format!("vm create vm1 --disk root {option}"));
-            assert!(ended.stderr.contains("needs feature level 2"), "{ended:?}");
-            assert_eq!(spec_of(&fake, "vm1"), None);
-        }
-        assert_eq!(fake.run("vm create vm1 --disk root --boot auto").code, Some(0));
-        assert!(!spec_of(&fake, "vm1").unwrap().uses_boot_options());
+fn boot_options_are_refused_below_their_feature_level() {
+    let fake = Fake::start();
+    fake.state().feature_level = 1;
+    for option in ["--boot uefi", "--cdrom setup.iso"] {
+        let ended = fake.run(&format!("vm create vm1 --disk root {option}"));
+        assert!(ended.stderr.contains("needs feature level 2"), "{ended:?}");
+        assert_eq!(spec_of(&fake, "vm1"), None);
     }
+    assert_eq!(fake.run("vm create vm1 --disk root --boot auto").code, Some(0));
+    assert!(!spec_of(&fake, "vm1").unwrap().uses_boot_options());
 }
 
 #[test]

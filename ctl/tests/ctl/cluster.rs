@@ -197,6 +197,10 @@ fn lists_and_shows_speak_json_with_the_promised_names() {
     );
     assert_eq!(list[0]["placement"], json!({"host": "host1", "epoch": 1}));
     assert_eq!(fake.run("vm show vm1 -o json").json()["placement"]["epoch"], 1);
+    fake.state().listed_images = vec![v1::ListedImage {
+        hosts: vec!["host1".into(), "host2".into()],
+        ..Default::default()
+    }];
     assert_eq!(
         fake.run("image list -o json").json()[0]["hosts"],
         json!(["host1", "host2"])

@@ -80,11 +80,9 @@ pub struct State {
     pub kept: Vec<String>,
     /// Snapshots, each with the ones that the next reads show; one that is being deleted is gone with the next read.
     pub snapshots: Vec<(v1::Snapshot, Vec<v1::Snapshot>)>,
-    /// The VM that the next restore under a new name creates, with the states that the next reads show.
-    pub next_clone: Option<(v1::Vm, Vec<v1::VmState>)>,
     /// What was asked to be restored.
     pub restored: Vec<v1::RestoreVmRequest>,
-    /// What the next reads of the only operation show; the last one stays. Empty: the cluster is below feature level 3.
+    /// What the next reads of the only operation show; the last one stays. Empty: no operation is recorded.
     pub operation: Vec<v1::OperationRecord>,
     /// Requests to move a stopped VM.
     pub vm_moves: Vec<v1::MoveVmRequest>,
@@ -145,6 +143,8 @@ pub struct State {
     pub revocations: Vec<v1::Revocation>,
     /// Images that were imported, each with its first message and its content.
     pub images: Vec<(v1::ImportImageRequest, Vec<u8>)>,
+    /// The list of images.
+    pub listed_images: Vec<v1::ListedImage>,
     /// What becomes of an image on the hosts, when it is imported or deleted.
     pub on_hosts: Vec<v1::ImageOnHost>,
     /// The responses to each export of a volume. The stream then stays open.
@@ -869,15 +869,8 @@ impl Controller for Service {
         )
     }
 
-    async fn set_vm_memory(&self, request: Request<v1::SetVmMemoryRequest>) -> Answer<v1::Vm> {
-        let request = request.into_inner();
-        let state = self.enter("set_vm_memory", &request.request_id)?;
-        let part = v1::UpdateVmRequest {
-            vm: request.vm,
-            memory_target_mib: Some(request.memory_mib),
-            ..Default::default()
-        };
-        update(state, part)
+    async fn set_vm_memory(&self, _: Request<v1::SetVmMemoryRequest>) -> Answer<v1::Vm> {
+        Err(Status::unimplemented("ctl does not call it"))
     }
 
     /// A host that witnesses hear goes down at once.
@@ -992,6 +985,9 @@ impl Controller for Service {
         let mut state = self.enter("set_host_bmc", &request.request_id)?;
         let login = format!("{}+{}+{}", request.user, request.password, request.certificate);
         let host = state.hosts.first_mut().expect("the test has a host");
+        let is_removed = |label: &String| request.remove_labels.iter().any(|gone| label.starts_with(gone));
+        host.labels.retain(|label| !is_removed(label));
+        host.labels.extend(request.set_labels);
         host.bmc = (!request.url.is_empty()).then(|| v1::Bmc {
             url: format!("{} {login}", request.url),
             identity: match request.accept_identity {
@@ -1081,9 +1077,8 @@ impl Controller for Service {
     }
 
     async fn list_images(&self, _: Request<v1::ListImagesRequest>) -> Answer<v1::ListImagesResponse> {
-        Err(Status::unimplemented(
-            "as with older controllers, ctl reads the hosts",
-        ))
+        let images = self.enter("list_images", "")?.listed_images.clone();
+        Ok(Response::new(v1::ListImagesResponse { images }))
     }
 
     async fn list_quotas(&self, _: Request<v1::ListQuotasRequest>) -> Answer<v1::ListQuotasResponse> {
@@ -1252,13 +1247,11 @@ impl Controller for Service {
     async fn update_settings(&self, request: Request<v1::UpdateSettingsRequest>) -> Answer<v1::Cluster> {
         let request = request.into_inner();
         let mut state = self.enter("update_settings", &request.request_id)?;
-        // An older controller drops the field.
-        let team_images = request.team_images.filter(|_| state.feature_level >= 3);
         let settings = &mut state.settings;
         settings.lease_ms = request.lease_ms.unwrap_or(settings.lease_ms);
         settings.start_delay_ms = request.start_delay_ms.unwrap_or(settings.start_delay_ms);
         settings.fence_after_ms = request.fence_after_ms.unwrap_or(settings.fence_after_ms);
-        settings.team_images = team_images.unwrap_or(settings.team_images);
+        settings.team_images = request.team_images.unwrap_or(settings.team_images);
         settings.migration_policy = request
             .migration_policy
             .unwrap_or_default()
@@ -1395,28 +1388,12 @@ impl Controller for Service {
         update(state, request)
     }
 
-    async fn change_vm(&self, request: Request<v1::ChangeVmRequest>) -> Answer<v1::Vm> {
-        let request = request.into_inner();
-        let state = self.enter("change_vm", &request.request_id)?;
-        let part = v1::UpdateVmRequest {
-            vm: request.vm,
-            vcpus: request.vcpus,
-            rules: request.rules,
-            ..Default::default()
-        };
-        update(state, part)
+    async fn change_vm(&self, _: Request<v1::ChangeVmRequest>) -> Answer<v1::Vm> {
+        Err(Status::unimplemented("ctl does not call it"))
     }
 
-    async fn set_vm_availability(&self, request: Request<v1::SetVmAvailabilityRequest>) -> Answer<v1::Vm> {
-        let request = request.into_inner();
-        let state = self.enter("set_vm_availability", &request.request_id)?;
-        let part = v1::UpdateVmRequest {
-            vm: request.vm,
-            restart: request.restart,
-            priority: request.priority,
-            ..Default::default()
-        };
-        update(state, part)
+    async fn set_vm_availability(&self, _: Request<v1::SetVmAvailabilityRequest>) -> Answer<v1::Vm> {
+        Err(Status::unimplemented("ctl does not call it"))
     }
 
     async fn attach_disk(&self, request: Request<v1::AttachDiskToVmRequest>) -> Answer<v1::Vm> {
@@ -1686,9 +1663,6 @@ impl Controller for Service {
         let request = request.into_inner();
         let mut state = self.enter("delete_snapshot", &request.request_id)?;
         let at = find_snapshot(&state, &request.vm, &request.name)?;
-        if state.vms.values().any(|(vm, _)| vm.restore.is_some()) {
-            return Err(ApiError::new(Code::SnapshotInUse, "a restore needs the snapshot").into());
-        }
         state.snapshots[at].0.set_phase(v1::SnapshotPhase::Deleting);
         let mut deleted = state.snapshots[at].0.clone();
         deleted.operation = state.operation_id();
@@ -1703,9 +1677,6 @@ impl Controller for Service {
         } else {
             &request.clone
         };
-        if let Some(clone) = state.next_clone.take() {
-            state.vms.insert(name.clone(), clone);
-        }
         let Some((vm, _)) = state.vms.get_mut(name) else {
             return Err(no_vm(name));
         };

@@ -271,7 +271,6 @@ fn a_hosts_bmc_is_named_with_who_may_use_it_and_taken_away_again() {
     ] {
         assert_eq!(fake.run(line).code, Some(2), "{line}");
     }
-    // Like released controllers, the fake ignores labels that come with a BMC.
     let shown = fake
         .run("host set host1 --no-bmc --no-label rack=a -o json")
         .json();

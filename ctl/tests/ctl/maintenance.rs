@@ -1,7 +1,5 @@
 //! Drains, maintenance runs, placement and the cluster's policy.
 
-use std::time::{SystemTime, UNIX_EPOCH};
-
 use drover_proto::v1::{self, DrainPhase};
 
 use crate::cluster::host;
@@ -193,21 +191,4 @@ fn the_policy_is_set_and_shown() {
     assert_eq!(policy["balance"], true);
     assert_eq!(policy["failures_to_tolerate"], 2);
     assert_eq!(fake.calls("get_cluster"), 0);
-}
-
-#[test]
-fn the_status_of_an_older_controller_names_certificates_that_expire_within_sixty_days() {
-    let fake = Fake::start();
-    fake.state().unknown_calls = vec!["list_problems"];
-    let now_s = SystemTime::now().duration_since(UNIX_EPOCH).unwrap().as_secs();
-    for (name, days) in [("host1", 59), ("host2", 61)] {
-        let mut host = host(name);
-        host.spec.as_mut().unwrap().certificate_until_s = now_s + days * 86_400;
-        fake.state().hosts.push(host);
-    }
-    let said = fake.run("cluster status").stderr;
-    assert!(
-        said.contains("certificate of host1 expires") && !said.contains("host2"),
-        "{said}"
-    );
 }

@@ -239,12 +239,6 @@ fn forwards_are_added_listed_and_removed_by_protocol_and_port() {
     }
     assert_eq!(fake.run("network forward list -q").stdout, "udp/8443\n");
     assert_says(&fake, "network forward list", 0, "host2 (192.0.2.2)");
-    fake.state().unknown_calls = vec!["list_port_forwards"];
-    let listed = fake.run("network forward list");
-    assert!(
-        listed.stdout.contains("host2") && listed.stdout.contains("web1:443"),
-        "{listed:?}"
-    );
 }
 
 #[test]

@@ -1,4 +1,4 @@
-//! `ctl operation`, and the commands that wait for an operation. Their other tests run below feature level 3.
+//! `ctl operation`, and the commands that wait for an operation. Their other tests run without one.
 
 use std::process::Stdio;
 
@@ -283,12 +283,4 @@ fn a_clone_waits_for_a_host_only_with_a_timeout() {
         .map(|asked| asked.waits_for_host)
         .collect();
     assert_eq!((waits, fake.calls("create_snapshot")), (vec![false, true], 0));
-}
-
-#[test]
-fn a_clone_without_waiting_needs_feature_level_3() {
-    let fake = cluster(vec![]);
-    let ended = fake.run("vm clone vm1 vm3 --no-wait");
-    assert!(ended.stderr.contains("needs feature level 3"), "{ended:?}");
-    assert_eq!((ended.code, fake.calls("create_snapshot")), (Some(1), 0));
 }

@@ -1,4 +1,4 @@
-//! `ctl vm snapshot` and `ctl vm clone` below feature level 3.
+//! `ctl vm snapshot`, in a cluster that records no operation.
 
 use drover_proto::v1;
 use nix::sys::signal::{Signal, kill};
@@ -6,7 +6,6 @@ use nix::unistd::Pid;
 use serde_json::json;
 
 use crate::fake::{Ended, Fake, vm};
-use crate::wait::without_host;
 
 fn snapshot(phase: v1::SnapshotPhase) -> v1::Snapshot {
     let disk = |volume: &str, read_only| v1::VmDisk {
@@ -195,91 +194,10 @@ fn a_restored_vm_is_waited_for_and_a_clone_has_its_own_name() {
     fake.run("vm snapshot restore vm1 s7 --disks-only --no-wait");
     let omits_memory = Vec::from_iter(fake.state().restored.iter().map(|asked| asked.disks_only));
     assert_eq!(omits_memory, [false, false, true]);
-}
-
-/// A cluster in which vm1 runs with the disk `data`, and its snapshot is ready at once.
-fn to_clone() -> Fake {
-    let fake = Fake::start();
-    let mut running = vm("vm1", v1::VmState::Running);
-    running.spec.as_mut().unwrap().disks = ready().spec.unwrap().disks;
-    fake.state().vms.insert("vm1".to_owned(), (running, vec![]));
-    fake.state().snapshots = vec![(ready(), vec![])];
-    fake
-}
-
-#[test]
-fn a_clone_is_made_by_a_snapshot_that_is_gone_when_it_runs_and_when_it_cannot() {
-    let fake = to_clone();
-    fake.state().next_clone = Some((vm("vm2", v1::VmState::Pending), vec![v1::VmState::Running]));
-    for (clone, code) in [("vm2", 0), ("vm9", 3)] {
-        fake.state().snapshots = vec![(ready(), vec![])];
-        let ended = fake.run(&format!("vm clone vm1 {clone}"));
-        assert_eq!(ended.code, Some(code), "{ended:?}");
-        let state = fake.state();
-        assert_eq!(state.snapshots[0].0.phase(), v1::SnapshotPhase::Deleting);
-        if code == 0 {
-            assert!(ended.stdout.contains("vm2 is running"), "{ended:?}");
-            let asked = &state.restored[0];
-            assert!(asked.new_addresses && asked.clone == "vm2" && !asked.snapshot.is_empty());
-        }
-    }
     assert_eq!(
         fake.run("vm snapshot restore vm1 s7 --new-addresses").code,
         Some(2)
     );
-}
-
-#[test]
-fn a_clone_with_an_invalid_or_taken_name_takes_no_snapshot() {
-    let fake = to_clone();
-    fake.state().volumes = vec![v1::Volume {
-        name: "old-data".to_owned(),
-        ..Default::default()
-    }];
-    let long = "x".repeat(60);
-    for (name, exit, code) in [
-        ("Not_a_name", 2, "[invalid_argument]"),
-        ("x-", 2, "[invalid_argument]"),
-        (long.as_str(), 2, "[invalid_argument]"),
-        ("vm1", 4, "[vm_exists]"),
-        ("old", 4, "[volume_exists]"),
-    ] {
-        let ended = fake.run(&format!("vm clone vm1 {name}"));
-        assert!(
-            ended.code == Some(exit) && ended.stderr.contains(code),
-            "{ended:?}"
-        );
-    }
-    assert_eq!(fake.calls("create_snapshot"), 0);
-}
-
-#[test]
-fn a_clone_for_which_no_host_fits_ends_with_the_reason() {
-    for (options, exit) in [("", 4), ("--timeout 300ms", 7)] {
-        let fake = to_clone();
-        let clone = v1::Vm {
-            restore: Some(v1::Restore::default()),
-            ..without_host("x4")
-        };
-        fake.state().next_clone = Some((clone, vec![]));
-        let ended = fake.run(&format!("vm clone vm1 x4 {options}"));
-        assert_eq!(ended.code, Some(exit), "{ended:?}");
-        for part in ["host1 is full", "continues", "ctl vm snapshot delete vm1 s7"] {
-            assert!(ended.stderr.contains(part), "{part}: {ended:?}");
-        }
-    }
-}
-
-#[test]
-fn a_clone_that_times_out_during_its_snapshot_leaves_nothing() {
-    let fake = to_clone();
-    fake.state().snapshots = vec![(in_progress(0), vec![])];
-    let ended = fake.run("vm clone vm1 x4 --timeout 300ms");
-    assert!(
-        ended.code == Some(7) && ended.stderr.contains("x4 was not created"),
-        "{ended:?}"
-    );
-    assert_eq!((fake.calls("delete_snapshot"), fake.calls("restore_vm")), (1, 0));
 }
 
 #[test]

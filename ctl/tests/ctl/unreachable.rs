@@ -137,7 +137,7 @@ fn confirming_several_hosts_continues_after_a_refusal() {
 }
 
 #[test]
-fn an_empty_list_of_rebooted_hosts_differs_from_an_old_controller() {
+fn no_host_is_confirmed_if_none_has_rebooted() {
     let (fake, line) = (after_power_cut(), "host confirm-off --rebooted -o json");
     fake.state()
         .availability
@@ -146,7 +146,5 @@ fn an_empty_list_of_rebooted_hosts_differs_from_an_old_controller() {
         .undecided_hosts
         .clear();
     assert_eq!(fake.run(line).json(), json!([]));
-    fake.state().availability = Some(v1::Availability::default());
-    assert!(fake.run(line).stderr.contains("protocol_version"));
     assert_eq!(fake.run("host confirm-off --yes").code, Some(2));
 }

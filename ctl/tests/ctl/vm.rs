@@ -21,7 +21,7 @@ fn changes(fake: &Fake) -> Vec<&'static str> {
 const OF_THREE_KINDS: &str = "vm set vm1 --label team=web --priority high --memory 128 --no-wait";
 
 #[test]
-fn set_sends_one_update_and_does_not_split_a_refused_one() {
+fn set_sends_one_update() {
     let fake = with_vm1(vm("vm1", VmState::Running));
     assert_eq!(fake.run(OF_THREE_KINDS).code, Some(0));
     assert_eq!(changes(&fake), ["update_vm"]);
@@ -68,37 +68,9 @@ fn set_changes_and_removes_boot_and_cloud_init_options() {
 }
 
 #[test]
-fn set_uses_the_released_calls_if_they_can_make_the_whole_change() {
-    let fake = with_vm1(vm("vm1", VmState::Running));
-    fake.state().unknown_calls = vec!["update_vm"];
-    assert_eq!(fake.run(OF_THREE_KINDS).code, Some(0));
-    assert_eq!(
-        changes(&fake),
-        ["update_vm", "change_vm", "set_vm_availability", "set_vm_memory"]
-    );
-
-    let ended = fake.run("vm set vm1 --priority low --image linux");
-    assert!(
-        ended.code == Some(1) && ended.stderr.contains("upgrade it [protocol_version]"),
-        "{ended:?}"
-    );
-    assert_eq!(changes(&fake), ["update_vm"]);
-}
-
-#[test]
-fn set_changes_only_the_balloon_target_with_the_oldest_release() {
-    let fake = with_vm1(vm("vm1", VmState::Running));
-    fake.state().unknown_calls = vec!["update_vm", "change_vm", "set_vm_availability"];
-    assert_eq!(fake.run(OF_THREE_KINDS).code, Some(1));
-    assert_eq!(changes(&fake), ["update_vm", "change_vm"]);
-    assert_eq!(fake.run("vm set vm1 --memory 128 --no-wait").code, Some(0));
-    assert_eq!(changes(&fake), ["update_vm", "set_vm_memory"]);
-}
-
-#[test]
 fn a_restart_is_one_call_and_waits_for_the_next_epoch() {
     let fake = with_vm1(vm("vm1", VmState::Running));
-    let ended = fake.run("vm restart vm1 --force --wait");
+    let ended = fake.run("vm restart vm1 --force");
     assert_eq!(
         (ended.code, ended.stdout.as_str()),
         (Some(0), "vm1 is running on host1 (epoch 2)\n"),

@@ -8,25 +8,22 @@ use crate::cluster::host;
 use crate::fake::{Ended, Fake};
 use crate::operation::operation;
 
-/// Imports a VM whose disk has these attributes, while `call` gets no answer.
-fn import(call: &'static str, disk: &str, states: Vec<v1::OperationRecord>) -> (Fake, Ended) {
+/// Imports a VM while `call` gets no answer.
+fn import(call: &'static str) -> (Fake, Ended) {
     let fake = Fake::start();
     let mut host1 = host("host1");
     let spec = host1.spec.as_mut().unwrap();
     (spec.pools, spec.firmware) = (vec!["default".into()], vec!["bios".into()]);
     fake.state().hosts = vec![host1];
-    fake.state().feature_level = 2;
-    fake.state().operation = states;
+    fake.state().operation = vec![operation(v1::OperationState::Running)];
     fake.state().unanswered_call = Some(call);
-    let descriptor = format!(
-        r#"<Envelope xmlns="http://schemas.dmtf.org/ovf/envelope/1">
+    let descriptor = r#"<Envelope xmlns="http://schemas.dmtf.org/ovf/envelope/1">
   <References><File id="f" href="db.raw"/></References>
-  <DiskSection><Disk diskId="d" capacity="2097152" {disk}/></DiskSection>
+  <DiskSection><Disk diskId="d" capacity="2097152"/></DiskSection>
   <VirtualSystem id="db"><VirtualHardwareSection>
     <Item><HostResource>/disk/d</HostResource><ResourceType>17</ResourceType></Item>
   </VirtualHardwareSection></VirtualSystem>
-</Envelope>"#
-    );
+</Envelope>"#;
     let file = fake.dir.path().join("db.ovf");
     std::fs::write(&file, descriptor).unwrap();
     std::fs::write(fake.dir.path().join("db.raw"), "data").unwrap();
@@ -34,39 +31,9 @@ fn import(call: &'static str, disk: &str, states: Vec<v1::OperationRecord>) -> (
     (fake, ended)
 }
 
-/// Imports into a cluster below feature level 3. Returns the controller and the error.
-fn import_without_answer(call: &'static str, disk: &str) -> (Fake, String) {
-    let (fake, ended) = import(call, disk, vec![]);
-    assert_eq!(ended.code, Some(5), "{ended:?}");
-    (fake, ended.stderr)
-}
-
-#[test]
-fn an_image_that_may_exist_is_named() {
-    let (_, error) = import_without_answer("import_image_ended", r#"fileRef="f""#);
-    assert!(
-        error.contains("has left with `ctl image delete import-"),
-        "{error}"
-    );
-}
-
-#[test]
-fn a_volume_that_may_exist_is_named() {
-    let (_, error) = import_without_answer("create_volume", "");
-    assert!(error.contains("`ctl volume delete db-disk1`"), "{error}");
-}
-
-#[test]
-fn a_vm_that_may_exist_keeps_its_volumes() {
-    let (fake, error) = import_without_answer("create_vm", "");
-    let advice = "VM db may exist, see `ctl vm list`; only if it does not, remove what the import has left with `ctl volume delete db-disk1`";
-    assert!(error.contains(advice), "{error}");
-    assert_eq!(fake.calls("delete_volume"), 0);
-}
-
 #[test]
 fn a_failed_import_ends_its_operation_and_waits_for_the_cleanup() {
-    let (fake, ended) = import("create_volume", "", vec![operation(v1::OperationState::Running)]);
+    let (fake, ended) = import("create_volume");
     assert!(
         ended.code == Some(5) && !ended.stderr.contains("delete"),
         "{ended:?}"
@@ -78,7 +45,7 @@ fn a_failed_import_ends_its_operation_and_waits_for_the_cleanup() {
 
 #[test]
 fn the_operation_tells_that_a_vm_was_created_without_an_answer() {
-    let (_, ended) = import("create_vm", "", vec![operation(v1::OperationState::Running)]);
+    let (_, ended) = import("create_vm");
     assert!(
         ended.code == Some(0) && ended.stdout.contains("db is stopped"),
         "{ended:?}"
@@ -92,7 +59,7 @@ fn with_export(script: &str) -> Fake {
     let spec = host1.spec.as_mut().unwrap();
     (spec.pools, spec.firmware) = (vec!["default".into()], vec!["bios".into(), "uefi".into()]);
     fake.state().hosts = vec![host1];
-    fake.state().feature_level = 2;
+    fake.state().operation = vec![operation(v1::OperationState::Running)];
     fake.state().networks = vec![v1::Network {
         name: "lan".into(),
         ..Default::default()
@@ -128,22 +95,20 @@ fn imported(fake: &Fake, options: &str) -> (v1::VmSpec, String) {
 #[test]
 fn firmware_boot_order_boot_disk_and_mac_reach_the_vm() {
     let fake = with_export(WITHOUT_FILES);
-    let (spec, notices) = imported(&fake, "--nic lan");
+    let (spec, _) = imported(&fake, "--nic lan");
     assert_eq!(spec.boot(), BootMode::Uefi);
-    assert_eq!(spec.boot_devices(), [BootDevice::Cdrom, BootDevice::Disk]);
+    assert_eq!(
+        spec.boot_devices(),
+        [BootDevice::Cdrom, BootDevice::Network, BootDevice::Disk]
+    );
     assert_eq!(spec.nics[0].mac, "56:6f:12:34:00:07");
     let first = fake.state().volumes[0].clone();
     assert_eq!((&first.name, first.size_bytes), (&spec.disks[0].volume, 1 << 30));
-    assert!(
-        notices.contains("boot order: it needs feature level 3"),
-        "{notices}"
-    );
 }
 
 #[test]
 fn a_network_entry_of_the_boot_order_is_imported_if_it_can_work() {
     let fake = with_export(WITHOUT_FILES);
-    fake.state().feature_level = 3;
     for (options, lacks) in [
         ("--nic lan", None),
         ("--nic lan --boot bios", Some("UEFI")),
@@ -235,7 +200,7 @@ fn a_gzipped_file_that_is_no_whole_ova_is_refused() {
 
 #[test]
 fn a_team_is_told_that_it_cannot_import() {
-    let (fake, _) = import_without_answer("create_volume", "");
+    let (fake, _) = import("create_volume");
     fake.state().hidden_hosts = true;
     let file = fake.dir.path().join("db.ovf");
     for pool in ["", "--pool default"] {

@@ -201,7 +201,7 @@ fn deleting_a_volume_tells_what_becomes_of_its_file_and_a_refusal_has_its_exit_c
     assert_eq!(ended.code, Some(4), "{ended:?}");
     assert!(ended.stderr.contains("volume_in_use"), "{ended:?}");
     assert_eq!(fake.run("volume delete none").code, Some(3));
-    let ended = fake.run("volume delete data --keep-content");
+    let ended = fake.run("volume delete data --keep-data");
     assert!(
         ended.code == Some(0) && ended.stdout.contains("data/data.raw"),
         "{ended:?}"

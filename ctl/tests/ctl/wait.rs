@@ -10,7 +10,7 @@ use crate::host::drained;
 use crate::snapshot::in_progress;
 
 /// A VM that is pending because no host is suitable.
-pub fn without_host(name: &str) -> v1::Vm {
+fn without_host(name: &str) -> v1::Vm {
     v1::Vm {
         reason: Some(ApiError::new(Code::NoHostFits, "host1 is full").into()),
         ..vm(name, v1::VmState::Pending)

@@ -1,12 +1,10 @@
 //! Images, and what became of a change of one on each host.
 
-use std::collections::BTreeMap;
-
 use drover_proto::v1;
 use serde::Serialize;
 use utoipa::ToSchema;
 
-use crate::host::{HostImageView, HostView};
+use crate::host::HostImageView;
 use crate::reason::ReasonView;
 
 /// An image and the hosts that have it. Different files with the same name are listed separately.
@@ -25,26 +23,6 @@ impl From<v1::ListedImage> for ImageView {
             image: listed.image.unwrap_or_default().into(),
             hosts: listed.hosts,
         }
-    }
-}
-
-impl ImageView {
-    /// The images of `hosts`, by name; files that differ under one name are rows of their own.
-    pub fn of_hosts(hosts: &[HostView]) -> Vec<Self> {
-        let mut images: BTreeMap<(&str, &str), Self> = BTreeMap::new();
-        for host in hosts {
-            for image in &host.images {
-                images
-                    .entry((&image.name, &image.blake3))
-                    .or_insert_with(|| Self {
-                        image: image.clone(),
-                        hosts: vec![],
-                    })
-                    .hosts
-                    .push(host.name.clone());
-            }
-        }
-        images.into_values().collect()
     }
 }
 
@@ -116,57 +94,5 @@ impl ImageChangeView {
             .iter()
             .filter_map(|host| Some((host.host.as_str(), host.reason.as_ref()?)))
             .collect()
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    fn host(name: &str, images: &[(&str, &str)]) -> HostView {
-        let images = images
-            .iter()
-            .map(|&(name, blake3)| v1::Image {
-                name: name.into(),
-                blake3: blake3.into(),
-                ..Default::default()
-            })
-            .collect();
-        let spec = v1::HostSpec {
-            name: name.to_owned(),
-            images,
-            ..Default::default()
-        };
-        HostView::from(v1::Host {
-            spec: Some(spec),
-            state: v1::HostState::Up.into(),
-            ..Default::default()
-        })
-    }
-
-    #[test]
-    fn images_are_gathered_over_the_hosts_and_kept_apart_where_they_differ() {
-        let hosts = [
-            host("host1", &[("probe", "aa"), ("linux", "cc")]),
-            host("host2", &[("probe", "aa"), ("linux", "dd")]),
-        ];
-        let images = ImageView::of_hosts(&hosts);
-        let seen: Vec<_> = images
-            .iter()
-            .map(|i| (i.image.name.as_str(), i.image.blake3.as_str(), i.hosts.join(",")))
-            .collect();
-        assert_eq!(
-            seen,
-            [
-                ("linux", "cc", "host1".to_owned()),
-                ("linux", "dd", "host2".to_owned()),
-                ("probe", "aa", "host1,host2".to_owned())
-            ]
-        );
-        let json = serde_json::to_value(&images[2]).unwrap();
-        assert_eq!(
-            (json["name"].as_str(), json["hosts"][1].as_str()),
-            (Some("probe"), Some("host2"))
-        );
     }
 }

@@ -108,7 +108,7 @@ fn ctl_restarts_a_guest_on_its_host_and_waits_for_the_next_run() {
     let (host, first) = cluster.await_runs_exactly_once(VM);
     let restart = |options: &str| {
         let mut ctl = cluster.ctl();
-        ctl.args(["vm", "restart", VM, "--wait"]).args(options.split(' '));
+        ctl.args(["vm", "restart", VM]).args(options.split(' '));
         ctl.output().expect("ctl starts")
     };
     // The probe ignores its power button.

@@ -16,7 +16,6 @@
 
 use std::time::{Duration, Instant};
 
-use drover_proto::cpu::FEATURES_NAMED_LATER;
 use drover_proto::levels::Leveled;
 use drover_proto::v1::command::Kind;
 use drover_proto::v1::{
@@ -24,7 +23,7 @@ use drover_proto::v1::{
 };
 use drover_proto::{ApiError, Code};
 use drover_state::State;
-use drover_state::levels::{HOST_UPDATES, KVM_CPUS};
+use drover_state::levels::HOST_UPDATES;
 use prost::Message;
 use tokio::time::timeout;
 
@@ -32,6 +31,7 @@ use super::identity::refuse_removed;
 use super::lineage::check_registration;
 use crate::api::calls::on_leader::Call;
 use crate::pieces::pieces;
+use crate::releases::check_agent;
 
 /// Maximum number of epochs in one command.
 const EPOCHS_AT_ONCE_MAX: usize = 2_000;
@@ -49,9 +49,6 @@ pub(crate) async fn register_host(
     call.caller.check_speaks_for(&spec.name)?;
     let (awaits_runs, known_boot_id, level) = call.api.consensus.read(|state| {
         spec.strip_to(state.feature_level());
-        if state.feature_level() < KVM_CPUS {
-            clear_newer_cpu_features(&mut spec);
-        }
         spec.lacks_restic &= spec.supports_backups;
         spec.supports_backup_options &= spec.supports_backups;
         if spec.certificate_authority.len() > drover_pki::KEY_ID_BYTES_MAX {
@@ -70,6 +67,11 @@ pub(crate) async fn register_host(
         ))
     })?;
     let host = spec.name.clone();
+    match check_agent(&spec) {
+        Err(fault) if known_boot_id.is_none() && !awaits_runs => return Err(fault),
+        Err(fault) => tracing::warn!("{}", fault.message),
+        Ok(()) => {}
+    }
     match (&known_boot_id, &request.known_boot_id) {
         (None, Some(assumed)) if !awaits_runs && !assumed.is_empty() && *assumed == spec.boot_id => {
             let message = format!("the cluster does not know {host}: its keeper must drop its terms first");
@@ -255,13 +257,6 @@ async fn adopt(
     commit(call, &host, Kind::AdoptHost(last)).await
 }
 
-/// Below [`KVM_CPUS`], `apply` requires a target to have every optional CPU feature. Older VMMs do not report the newer
-/// feature names, so guests and snapshots with those features could not move back to an older VMM.
-fn clear_newer_cpu_features(spec: &mut HostSpec) {
-    spec.optional_cpu_features
-        .retain(|name| !FEATURES_NAMED_LATER.contains(&name.as_str()));
-}
-
 /// Clears the fields of `run` that became obsolete when the cluster was lost, or that are too large for a command.
 fn clear_transient_fields(run: &mut VmRun) {
     let Some(desired) = &mut run.desired else { return };
@@ -331,16 +326,6 @@ mod tests {
         assert!(check_has_vms(&state, "host9", true).is_err());
         assert_eq!(check_has_vms(&state, "host9", false), Ok(()));
         assert_eq!(check_has_vms(&state, "host1", true), Ok(()));
-    }
-
-    #[test]
-    fn cpu_features_unknown_to_older_vmms_are_cleared() {
-        let mut spec = HostSpec {
-            optional_cpu_features: ["arat", "pcid", "tsa_l1_no"].map(str::to_owned).into(),
-            ..HostSpec::default()
-        };
-        clear_newer_cpu_features(&mut spec);
-        assert_eq!(spec.optional_cpu_features, ["pcid"]);
     }
 
     #[test]

@@ -54,11 +54,11 @@ pub(crate) struct Caller {
     pub(crate) identity: Identity,
     /// ID of the caller's token; `None` if the caller used a certificate.
     pub(crate) token: Option<String>,
-    /// The caller's certificate. Older controllers do not forward it.
+    /// The caller's certificate.
     pub(crate) certificate: Option<Arc<CertificateInfo>>,
     /// The address that the request came from, if known.
     pub(crate) from: Option<IpAddr>,
-    /// When the certificate of a host was issued, Unix seconds; an older controller does not forward it.
+    /// When the certificate of a host was issued, Unix seconds.
     pub(crate) issued_s: Option<u64>,
     /// The revision that the object must still have, or the change is refused.
     pub(crate) if_match: Option<String>,

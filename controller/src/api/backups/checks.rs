@@ -10,7 +10,7 @@ use drover_state::backups::repository_access;
 use tokio::time::{timeout, timeout_at};
 
 use super::stores::{
-    STORE_TIME, code_of, deadline, key_check, name_of, opening, overloaded, printable, prompt_access,
+    STORE_TIME, code_of, deadline, key_check, name_of, overloaded, printable, prompt_access,
 };
 use crate::api::Shared;
 use crate::api::calls::on_leader::Call;
@@ -44,20 +44,7 @@ async fn test_from_leader(
         .await
         .map_err(|_| overloaded())?;
     let work = Work::CheckStore(trial(stored, LEADER, create));
-    // Object Lock is never accepted without a test, because renewing it overwrites the files on some servers.
-    let has_object_lock = stored.store.iter().any(|store| store.object_lock_days > 0);
-    match stores.ask(stored, work, until).await {
-        Err(fault) if fault.code == Code::BackupUnsupported && !has_object_lock => {
-            stores.ask(stored, opening(stored, create), until).await?;
-            let message = "the store opens, but the leader's drover-backup is too old to test it; upgrade it, and run `ctl backup store check`";
-            Ok(vec![StoreFinding {
-                check: "open".to_owned(),
-                problem: Some(ApiError::new(fault.code, message).into()),
-                is_fatal: false,
-            }])
-        }
-        result => Ok(result?.findings),
-    }
+    Ok(stores.ask(stored, work, until).await?.findings)
 }
 
 async fn test_from_host(
@@ -77,13 +64,8 @@ async fn test_from_host(
         store: Some(prompt_access(stored)),
         check: Some(trial(stored, &format!("host-{name}"), false)),
     };
-    match timeout(STORE_TIME, agent(call, &location)?.probe_backup_store(request)).await {
-        Ok(Err(status)) if status.code() == tonic::Code::Unimplemented => {
-            let message = format!("the agent on {name} is too old to test backup stores; upgrade it");
-            Err(ApiError::new(Code::BackupUnsupported, message))
-        }
-        answer => Ok(agent_answer(&location, answer)?.into_inner().findings),
-    }
+    let answer = timeout(STORE_TIME, agent(call, &location)?.probe_backup_store(request)).await;
+    Ok(agent_answer(&location, answer)?.into_inner().findings)
 }
 
 /// Tests new settings of a store, and returns the warnings. Fails if the store is unusable with these settings.

@@ -19,6 +19,7 @@ use std::time::Duration;
 
 use drover_pki::{IdentityKind, controller_dns, transfer_time};
 use drover_proto::codes::CODE_KEY;
+use drover_proto::levels::Since;
 use drover_proto::lineage::LINEAGE_KEY;
 use drover_proto::text::Messages;
 use drover_proto::unary::{Encoded, Payload};
@@ -131,21 +132,22 @@ impl Call {
         if let (IdentityKind::Host, Some(report)) = (&caller.identity.kind, &mut command.kind) {
             report.fields_mut().strip_to(level);
         }
-        if level < REVISION_LISTS && caller.if_match.as_ref().is_some_and(|tags| tags.contains(',')) {
-            let message =
-                "a controller is too old to compare several revisions; upgrade it, or send one ETag";
-            return Err(ApiError::new(Code::ProtocolVersion, message));
+        if let Some(tags) = &caller.if_match {
+            let needed = if tags.contains(',') {
+                REVISION_LISTS
+            } else {
+                ACCESS
+            };
+            Since::new("If-Match", needed)
+                .check(level)
+                .map_err(|fault| fault.field(""))?;
         }
         if level >= ACCESS {
             command.from = caller.from.map(|from| from.to_string()).unwrap_or_default();
             command.token = caller.token.clone().unwrap_or_default();
             command.if_match = caller.if_match.clone().unwrap_or_default();
-        } else if caller.if_match.is_some() {
-            let message = "a controller is too old to compare revisions; upgrade it, or leave out If-Match";
-            return Err(ApiError::new(Code::ProtocolVersion, message));
         }
         if let Some(id) = &caller.operation {
-            // Reject the operation ID, because an older controller would halt at a log entry that contains it.
             if level < OPERATIONS {
                 return Err(drover_state::operation_not_found(id).field("operation"));
             }

@@ -193,7 +193,7 @@ impl<'a, R: Scoped> Incoming<'a, R> {
         })
     }
 
-    /// Like [`Self::read_by`], but answers from the local state if there is no leader, or if it is too old for the method.
+    /// Like [`Self::read_by`], but answers from the local state if there is no leader.
     pub(crate) fn read_anywhere(self, look: LookBy<R>) -> Reply<'a, R> {
         let (api, message) = (self.api, self.request.get_ref().clone());
         Box::pin(async move {
@@ -204,7 +204,7 @@ impl<'a, R: Scoped> Incoming<'a, R> {
             if caller.forwarded || expects_leader {
                 let answer = self.read_by(look).await;
                 let code = answer.as_ref().err().map(|status| ApiError::from(status).code);
-                if caller.forwarded || !matches!(code, Some(Code::NoLeader | Code::ProtocolVersion)) {
+                if caller.forwarded || code != Some(Code::NoLeader) {
                     return answer;
                 }
             }

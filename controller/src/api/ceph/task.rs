@@ -153,10 +153,6 @@ pub(super) async fn call_agent(
     };
     let mut agent = agent_at(api.channels.to(&host_dns(host), &location.agent_addr)?);
     let answer = timeout(limit + TRANSIT_TIME, agent.call_ceph(request)).await;
-    if matches!(&answer, Ok(Err(status)) if status.code() == tonic::Code::Unimplemented) {
-        let message = format!("the agent on {host} is too old to ask Ceph; upgrade it");
-        return Err(ApiError::new(Code::ProtocolVersion, message));
-    }
     agent_answer(&location, answer)
         .map(tonic::Response::into_inner)
         .map_err(|fault| ApiError::new(fault.code, printable(&fault.message)))

@@ -212,19 +212,11 @@ fn sandbox(status: &str) -> HostCheck {
 async fn inspect(call: &Call, host: &Host, probers: &[Host]) -> Result<Vec<HostCheck>, ApiError> {
     let location = VmLocation::of_host(host);
     let sent_ms = wall_ms();
-    let answer = ask(
+    let mut answer = ask(
         &location,
         agent(call, &location)?.inspect_host(InspectHostRequest {}),
     )
     .await?;
-    let Some(mut answer) = answer else {
-        let message = "its agent is too old for the other checks";
-        return Ok(vec![HostCheck::warning(
-            "agent",
-            message,
-            "upgrade drover-agent there",
-        )]);
-    };
     answer.checks.truncate(CHECKS_MAX);
     answer
         .checks
@@ -266,8 +258,7 @@ async fn probe(call: &Call, prober: &Host, host: &HostSpec, addr: SocketAddr) ->
     };
     let answer = async { ask(&location, agent(call, &location)?.probe_host(request)).await };
     let why = match answer.await {
-        Ok(Some(answer)) => return answer.checks.into_iter().take(CHECKS_MAX).collect(),
-        Ok(None) => "its agent is too old".to_owned(),
+        Ok(answer) => return answer.checks.into_iter().take(CHECKS_MAX).collect(),
         Err(fault) => fault.message,
     };
     let message = format!("not checked from {}: {why}", from.name);
@@ -278,15 +269,12 @@ async fn probe(call: &Call, prober: &Host, host: &HostSpec, addr: SocketAddr) ->
     )]
 }
 
-/// Awaits a call to an agent. Returns `None` if the agent does not implement the method.
+/// Awaits a call to an agent.
 pub(super) async fn ask<T>(
     location: &VmLocation,
     call: impl Future<Output = Result<Response<T>, Status>>,
-) -> Result<Option<T>, ApiError> {
-    match timeout(AGENT_TIMEOUT, call).await {
-        Ok(Err(status)) if status.code() == tonic::Code::Unimplemented => Ok(None),
-        answer => agent_answer(location, answer).map(|answer| Some(answer.into_inner())),
-    }
+) -> Result<T, ApiError> {
+    agent_answer(location, timeout(AGENT_TIMEOUT, call).await).map(Response::into_inner)
 }
 
 /// Warns about a clock offset. The host read its clock between the leader's times `sent_ms` and `received_ms`.

@@ -5,12 +5,12 @@ use drover_proto::v1::command::Kind;
 use drover_proto::v1::{
     AddPortForwardRequest, CreateNetwork, CreateNetworkRequest, HostCheck, HostSpec, ListNetworksRequest,
     ListNetworksResponse, ListPortForwardsRequest, ListPortForwardsResponse, Network, PortForward, Role,
-    SetNetworkRequest, VmNic,
+    SetNetworkRequest,
 };
 use drover_proto::{ApiError, Code};
 use drover_state::access::list_publications;
 use drover_state::levels::ISOLATED_NETWORKS;
-use drover_state::{State, occupies, port_in_use};
+use drover_state::{State, port_in_use};
 
 use crate::api::Shared;
 use crate::api::auth::access::Reader;
@@ -117,36 +117,11 @@ fn check_controller_ports(call: &Call, forwards: &[PortForward], field: &str) ->
 
 /// Network checks for one host. Only the gateway host reports a network, so checking all hosts lists it once.
 pub(super) fn checks(state: &State, host: &HostSpec) -> Vec<HostCheck> {
-    let served = || {
-        state
-            .networks()
-            .filter(|network| network.gateway_host == host.name)
-    };
     let can_isolate = state.feature_level() >= drover_state::levels::NETWORK_OPTIONS;
-    let mut checks: Vec<HostCheck> = served().filter(|_| can_isolate).filter_map(isolation).collect();
-    if host.supports_network_options {
-        return checks;
-    }
-    let specs = state
-        .vms_on(&host.name)
-        .filter(|vm| occupies(vm))
-        .flat_map(|vm| &vm.spec);
-    let nics: Vec<&VmNic> = specs.flat_map(|spec| &spec.nics).collect();
-    let used = nics.iter().filter_map(|nic| state.network(&nic.network));
-    let remedy = "upgrade drover-agent there";
-    if nics.iter().any(|nic| nic.uses_options()) {
-        let message =
-            "its agent is too old to enforce the link states, addresses, MACs and VLANs of its VMs' NICs";
-        checks.push(HostCheck::failed("nics", message, remedy));
-    }
-    if let Some(network) = used.chain(served()).find(|network| network.resolves_names) {
-        let message = format!(
-            "its agent is too old, so guests in network {} may not resolve each other's names",
-            network.name
-        );
-        checks.push(HostCheck::warning("names", message, remedy));
-    }
-    checks
+    let served = state
+        .networks()
+        .filter(|network| network.gateway_host == host.name);
+    served.filter(|_| can_isolate).filter_map(isolation).collect()
 }
 
 fn isolation(network: &Network) -> Option<HostCheck> {

@@ -29,7 +29,7 @@ pub(crate) fn list(
         (true, omitted) if sees_all => format!("{omitted} further problems of the listed kinds are left out"),
         (true, _) => "the cluster has more problems than it lists".to_owned(),
         (false, _) => format!(
-            "this list is from controller {}; only a leader of this version knows the problems of controllers, witnesses, pools and Ceph",
+            "this list is from controller {}; only the leader knows the problems of controllers, witnesses, pools and Ceph",
             api.consensus.me().name
         ),
     };

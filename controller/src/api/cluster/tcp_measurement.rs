@@ -37,12 +37,11 @@ pub(crate) async fn measure(call: Call, request: MeasureTcpRequest) -> Result<Tc
     let duration_ms = stream_ms(call.api.consensus.read(|state| state.settings().lease_ms));
 
     let mut receiving = agent(&call, &receiver)?;
-    let reports = ask(
+    let mut reports = ask(
         &receiver,
         receiving.receive_tcp(ReceiveTcpRequest { duration_ms }),
     )
     .await?;
-    let mut reports = reports.ok_or_else(|| too_old(&receiver))?;
     let ready = next_report(&receiver, &mut reports).await?;
     let addr = migration_addr(&to, ready.port).ok_or_else(|| incomplete(&receiver, "address"))?;
     let order = SendTcpRequest {
@@ -51,8 +50,7 @@ pub(crate) async fn measure(call: Call, request: MeasureTcpRequest) -> Result<Tc
         duration_ms,
     };
     let mut sending = agent(&call, &sender)?;
-    let sent = ask(&sender, sending.send_tcp(order)).await?;
-    sent.ok_or_else(|| too_old(&sender))?;
+    ask(&sender, sending.send_tcp(order)).await?;
     let last = next_report(&receiver, &mut reports).await?;
     last.measurement
         .ok_or_else(|| incomplete(&receiver, "measurement"))
@@ -95,14 +93,6 @@ async fn next_report(
 ) -> Result<ReceiveTcpResponse, ApiError> {
     let answer = timeout(AGENT_TIMEOUT, reports.message()).await;
     Ok(agent_answer(receiver, answer)?.unwrap_or_default())
-}
-
-fn too_old(location: &VmLocation) -> ApiError {
-    let message = format!(
-        "the agent on {} is too old to measure TCP; upgrade it",
-        location.host
-    );
-    ApiError::new(Code::ProtocolVersion, message)
 }
 
 fn incomplete(receiver: &VmLocation, what: &str) -> ApiError {

@@ -6,6 +6,7 @@
 use std::time::Duration;
 
 use drover_pki::host_dns;
+use drover_proto::codes::CODE_KEY;
 use drover_proto::v1::{
     GetVmCrashRequest, GuestCrash, Host, HostState, ReadConsoleRequest, ReadConsoleResponse, Vm,
     WriteConsoleRequest, WriteConsoleResponse,
@@ -125,6 +126,15 @@ pub(crate) fn agent_answer<T>(
     match answer {
         Ok(Ok(answer)) => Ok(answer),
         Ok(Err(status)) if is_transport_error(&status) => Err(unreachable(&transport_cause(&status))),
+        Ok(Err(status))
+            if status.code() == tonic::Code::Unimplemented && !status.metadata().contains_key(CODE_KEY) =>
+        {
+            let message = format!(
+                "the agent on {} is too old for this request; upgrade it",
+                location.host
+            );
+            Err(ApiError::new(Code::ProtocolVersion, message))
+        }
         Ok(Err(status)) => Err(ApiError::from(&status)),
         Err(_) => Err(unreachable("timeout")),
     }

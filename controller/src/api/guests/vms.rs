@@ -109,7 +109,7 @@ pub(crate) fn list(
 }
 
 /// Whether a VM in this state passes the filters of a list.
-pub(crate) fn is_asked_for(request: &ListVmsRequest, vm: &Vm, state: VmState) -> bool {
+fn is_asked_for(request: &ListVmsRequest, vm: &Vm, state: VmState) -> bool {
     let Some(spec) = &vm.spec else {
         return false;
     };

@@ -239,20 +239,8 @@ impl Leases {
 
     /// Detects that a lease has expired and that most `hosts` stopped sending heartbeats at the same time. Call this before
     /// [`Leases::begin_host_down`], with the same arguments. A single host is never a mass silence.
+    /// A host's silence starts no earlier than its last contact with a witness, which `heard` returns.
     pub fn mass_silence<'a>(
-        &self,
-        term: u64,
-        hosts: impl IntoIterator<Item = (&'a str, bool)>,
-        timeout: Duration,
-        now: Instant,
-    ) -> Option<MassSilence> {
-        let has_expired = |_: &str, received: Instant| now.saturating_duration_since(received) > timeout;
-        self.mass_silence_by(term, hosts, timeout, now, has_expired, |_| None)
-    }
-
-    /// Like [`Leases::mass_silence`], with the `is_lost` of [`Leases::begin_host_down_by`]. A host's silence starts no
-    /// earlier than its last contact with a witness, which `heard` returns.
-    pub(crate) fn mass_silence_by<'a>(
         &self,
         term: u64,
         hosts: impl IntoIterator<Item = (&'a str, bool)>,
@@ -285,22 +273,10 @@ impl Leases {
         (lost > 1 && lost * 2 > hosts).then_some(MassSilence { since, lost, hosts })
     }
 
-    /// Returns the `hosts` (name, whether it is up in the state) without a heartbeat for `timeout` (lease + margin),
+    /// Returns the `hosts` (name, whether it is up in the state) that `is_lost` picks by their name and last heartbeat,
     /// and those whose HostDown entry has an unknown outcome. They get no grants until [`Leases::finish_host_down`].
-    /// Forgets all other hosts: they were removed.
+    /// Forgets all other hosts: they were removed. `timeout` is the lease plus the margin.
     pub fn begin_host_down<'a>(
-        &self,
-        term: u64,
-        hosts: impl IntoIterator<Item = (&'a str, bool)>,
-        timeout: Duration,
-        now: Instant,
-    ) -> Vec<String> {
-        let has_expired = |_: &str, received: Instant| now.saturating_duration_since(received) > timeout;
-        self.begin_host_down_by(term, hosts, timeout, now, has_expired)
-    }
-
-    /// Like [`Leases::begin_host_down`], but `is_lost` decides, from the host's name and the time of its last heartbeat.
-    pub(crate) fn begin_host_down_by<'a>(
         &self,
         term: u64,
         hosts: impl IntoIterator<Item = (&'a str, bool)>,
@@ -492,17 +468,18 @@ mod tests {
         start + Duration::from_millis(ms)
     }
 
+    fn begin_host_down(leases: &Leases, term: u64, host: (&str, bool), now: Instant) -> Vec<String> {
+        let silent = leases.silent_hosts(term, [host], TIMEOUT, now);
+        leases.begin_host_down(term, [host], TIMEOUT, now, |_, _| !silent.is_empty())
+    }
+
     #[test]
     fn host_is_declared_down_only_after_lease_plus_margin() {
         let (leases, start) = (Leases::default(), Instant::now());
         leases.note(1, "host1", start);
-        assert!(
-            leases
-                .begin_host_down(1, [("host1", true)], TIMEOUT, at(start, 5_500))
-                .is_empty()
-        );
+        assert!(begin_host_down(&leases, 1, ("host1", true), at(start, 5_500)).is_empty());
         assert_eq!(
-            leases.begin_host_down(1, [("host1", true)], TIMEOUT, at(start, 5_501)),
+            begin_host_down(&leases, 1, ("host1", true), at(start, 5_501)),
             ["host1"]
         );
     }
@@ -511,18 +488,10 @@ mod tests {
     fn new_leader_waits_a_full_lease_for_a_silent_host() {
         let (leases, start) = (Leases::default(), Instant::now());
         leases.note(1, "host1", start);
-        assert!(
-            leases
-                .begin_host_down(2, [("host1", true)], TIMEOUT, at(start, 60_000))
-                .is_empty()
-        );
-        assert!(
-            leases
-                .begin_host_down(2, [("host1", true)], TIMEOUT, at(start, 65_500))
-                .is_empty()
-        );
+        assert!(begin_host_down(&leases, 2, ("host1", true), at(start, 60_000)).is_empty());
+        assert!(begin_host_down(&leases, 2, ("host1", true), at(start, 65_500)).is_empty());
         assert_eq!(
-            leases.begin_host_down(2, [("host1", true)], TIMEOUT, at(start, 65_501)),
+            begin_host_down(&leases, 2, ("host1", true), at(start, 65_501)),
             ["host1"]
         );
     }
@@ -532,26 +501,22 @@ mod tests {
         let (leases, start) = (Leases::default(), Instant::now());
         leases.note(1, "host1", start);
         assert!(leases.may_answer(1, "host1"));
-        leases.begin_host_down(1, [("host1", true)], TIMEOUT, at(start, 6_000));
+        begin_host_down(&leases, 1, ("host1", true), at(start, 6_000));
         leases.note(1, "host1", at(start, 6_001));
         assert!(!leases.may_answer(1, "host1"));
         assert_eq!(
-            leases.begin_host_down(1, [("host1", true)], TIMEOUT, at(start, 6_002)),
+            begin_host_down(&leases, 1, ("host1", true), at(start, 6_002)),
             ["host1"],
             "an entry whose fate is unknown is proposed again"
         );
         assert_eq!(
-            leases.begin_host_down(1, [("host1", false)], TIMEOUT, at(start, 6_002)),
+            begin_host_down(&leases, 1, ("host1", false), at(start, 6_002)),
             ["host1"],
             "also when it has been applied without our knowing"
         );
         leases.finish_host_down(1, "host1");
         assert!(leases.may_answer(1, "host1"));
-        assert!(
-            leases
-                .begin_host_down(1, [("host1", true)], TIMEOUT, at(start, 6_003))
-                .is_empty()
-        );
+        assert!(begin_host_down(&leases, 1, ("host1", true), at(start, 6_003)).is_empty());
     }
 
     #[test]
@@ -590,7 +555,7 @@ mod tests {
         assert_eq!([is_shared(15_000), is_shared(15_001)], [false, true]);
         leases.note_registration(1, "host1", at(start, 20_000));
         assert!(!is_shared(30_000));
-        leases.begin_host_down(1, [("host2", true)], TIMEOUT, at(start, 30_000));
+        begin_host_down(&leases, 1, ("host2", true), at(start, 30_000));
         assert!(is_shared(30_000));
         assert!(leases.table.lock().answers.0.is_empty());
     }

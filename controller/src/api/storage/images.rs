@@ -26,7 +26,6 @@ use drover_proto::v1::{
     RemoveImageRequest, VmSpec, Volume,
 };
 use drover_proto::{ApiError, Code};
-use drover_state::levels::{ACCESS, OPERATIONS};
 use drover_state::{
     State, check_image_name, check_image_unused, image_on, image_problem, is_compressed, is_disk_kind,
 };
@@ -36,7 +35,7 @@ use tokio::task::{AbortHandle, JoinSet};
 use tokio::time::{Instant, timeout, timeout_at};
 use tokio_stream::wrappers::ReceiverStream;
 use tokio_stream::{Stream, StreamExt};
-use tonic::{Code as GrpcCode, Request, Response, Status};
+use tonic::{Request, Response, Status};
 
 use crate::api::auth::caller::{Caller, Service};
 use crate::api::calls::actions::{Asked, Outcome, to_the_end};
@@ -141,12 +140,8 @@ pub(crate) async fn import(api: &Api, request: Request<impl Pieces>) -> Answer<I
 
 /// Records the image `name` in the caller's operation, if any. Call this before a host stores any image data.
 pub(super) async fn announce_import(api: &Api, caller: &Caller, name: &str) -> Result<(), ApiError> {
-    let Some(id) = &caller.operation else {
+    if caller.operation.is_none() {
         return Ok(());
-    };
-    // An older leader would mistake this request for the end of an import.
-    if api.shared.consensus.read(State::feature_level) < OPERATIONS {
-        return Err(drover_state::operation_not_found(id).field("operation"));
     }
     let caller = Caller {
         if_match: None,
@@ -191,10 +186,6 @@ pub(crate) async fn note_import(
 }
 
 async fn record_import(api: &Api, request: Request<NoteImportRequest>) -> Answer<NoteImportResponse> {
-    // Skip the audit record, because an older leader does not implement `NoteImport`.
-    if api.shared.consensus.read(State::feature_level) < ACCESS {
-        return Ok(Response::new(NoteImportResponse {}));
-    }
     let record = |call: Call, note: NoteImportRequest| async move {
         if note.begins {
             let record = Kind::RecordImage(RecordImage { name: note.name });
@@ -278,8 +269,8 @@ async fn pass_on(
     })
 }
 
-/// Queues a piece for each host. Hosts that wait for a slower host get empty pieces as keep-alives, because agents of
-/// released versions time out after a minute without a message.
+/// Queues a piece for each host. Hosts that wait for a slower host get empty pieces as keep-alives, because agents
+/// time out after a minute without a message.
 async fn pass_to_all(receivers: &mut [Receiver], piece: &ImportImageRequest) -> Vec<Result<(), ApiError>> {
     let queues = receivers.iter().filter_map(|receiver| receiver.queue.clone());
     let waiting: Vec<_> = queues.filter(|_| !piece.finished).collect();
@@ -381,14 +372,7 @@ async fn store(
 ) -> Result<bool, ApiError> {
     let (mut agent, _connection) = channels.dedicated(&location.host, &location.agent_addr)?;
     let answer = agent.store_image(ReceiverStream::new(pieces)).await;
-    let answer = answer.map_err(|status| too_old(&status).unwrap_or(status));
     Ok(agent_answer(location, Ok(answer))?.into_inner().unchanged)
-}
-
-/// Returns an "agent too old" error if the status means that the agent does not implement the call.
-pub(super) fn too_old(status: &Status) -> Option<Status> {
-    let is_unknown = status.code() == GrpcCode::Unimplemented && status.metadata().get(CODE_KEY).is_none();
-    is_unknown.then(|| ApiError::new(Code::ProtocolVersion, "agent too old for this; upgrade it").into())
 }
 
 impl Receiver {
@@ -495,7 +479,6 @@ async fn await_reports(call: &Call, name: &str, hosts: &[String]) {
 async fn remove(call: &Call, location: &VmLocation, name: String) -> Result<bool, ApiError> {
     let mut agent = agent(call, location)?;
     let answer = timeout(REMOVE_TIMEOUT, agent.remove_image(RemoveImageRequest { name })).await;
-    let answer = answer.map(|answer| answer.map_err(|status| too_old(&status).unwrap_or(status)));
     Ok(!agent_answer(location, answer)?.into_inner().existed)
 }
 

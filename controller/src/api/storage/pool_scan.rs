@@ -45,14 +45,6 @@ where
     let mut refusal = ApiError::new(Code::PoolNotFound, message).field("pool");
     for location in locations {
         let answer = timeout_at(deadline, ask(agent(call, &location)?)).await;
-        if matches!(&answer, Ok(Err(status)) if status.code() == tonic::Code::Unimplemented) {
-            let message = format!(
-                "the agent on {} is too old to scan pools; upgrade it",
-                location.host
-            );
-            refusal = ApiError::new(Code::ProtocolVersion, message);
-            continue;
-        }
         match agent_answer(&location, answer.map(|answer| answer.map(Response::into_inner))) {
             Err(fault) if fault.code == Code::HostUnreachable && Instant::now() < deadline => refusal = fault,
             answer => return answer.map(|answer| (location.host, answer)),

@@ -23,7 +23,6 @@ use tokio_stream::wrappers::ReceiverStream;
 use tokio_stream::{Stream, StreamExt};
 use tonic::{Request, Response, Status, Streaming};
 
-use super::images::too_old;
 use crate::api::Api;
 use crate::api::auth::caller::{Caller, Service};
 use crate::api::calls::levels;
@@ -201,7 +200,6 @@ async fn open(api: &Api, location: VmLocation, content: &VolumeContent) -> Resul
         volume.use_stored_name();
     }
     let answer = timeout(OPEN_TIMEOUT, agent.export_volume(stored)).await;
-    let answer = answer.map(|answer| answer.map_err(|status| too_old(&status).unwrap_or(status)));
     Ok(Source {
         responses: agent_answer(&location, answer)?.into_inner(),
         location,

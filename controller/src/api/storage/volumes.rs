@@ -51,7 +51,7 @@ pub(crate) fn list(
 }
 
 /// Whether the volume passes the filters `pool` and `search`.
-pub(crate) fn volume_matches(request: &ListVolumesRequest, volume: &Volume) -> bool {
+fn volume_matches(request: &ListVolumesRequest, volume: &Volume) -> bool {
     let mut names = [&volume.name, &volume.pool].into_iter().chain(&volume.vms);
     request.pool.as_ref().is_none_or(|pool| volume.pool == *pool)
         && (request.search.as_ref()).is_none_or(|search| names.any(|name| name.contains(search)))

@@ -27,7 +27,6 @@ struct Contents {
     hung_saves: usize,
     /// The result of testing the store.
     findings: Vec<v1::StoreFinding>,
-    has_old_worker: bool,
     /// Number of repositories that were listed, and the number beyond which a listing fails.
     listed: usize,
     listed_max: Option<usize>,
@@ -83,9 +82,6 @@ impl Store {
                 contents.open(open.key_check, open.create)?;
                 let backups = contents.backups.iter().flat_map(|source| &source.backup);
                 result.uuids = backups.map(|backup| backup.uuid.clone()).collect();
-            }
-            Work::CheckStore(_) if contents.has_old_worker => {
-                return Err(ApiError::new(Code::BackupUnsupported, "too old"));
             }
             Work::CheckStore(check) => {
                 contents.open(check.key_check, check.create)?;

@@ -76,20 +76,6 @@ async fn fatal_finding_refuses_a_store_and_others_are_warnings() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn old_worker_adds_a_store_only_without_object_lock() {
-    let store = Arc::new(Store::default());
-    store.0.lock().unwrap().has_old_worker = true;
-    let cluster = cluster_with(&store).await;
-    let mut admin = user(&cluster, 0);
-    assert_eq!(
-        fault(admin.add_backup_store(add_s3_store(30, "")).await).code,
-        Code::BackupUnsupported
-    );
-    let added = admin.add_backup_store(add_s3_store(0, "")).await.unwrap();
-    assert_eq!(added.into_inner().warnings[0].code, "backup_unsupported");
-}
-
-#[tokio::test(flavor = "multi_thread")]
 async fn new_credentials_keep_the_region() {
     let cluster = cluster_with(&Arc::default()).await;
     for (region, replace) in [("eu-test-1", false), ("", true)] {

@@ -26,7 +26,7 @@ const WITHOUT_ROUTE: [&str; 6] = [
     rpc::JoinCeph::METHOD.name,
     rpc::CheckCephFencing::METHOD.name,
     rpc::MeasureTcp::METHOD.name,
-    // `PATCH /vms/{vm}` uses these three RPCs only while a controller is too old for `UpdateVm`.
+    // `PATCH /vms/{vm}` makes these changes with `UpdateVm`.
     rpc::ChangeVm::METHOD.name,
     rpc::SetVmAvailability::METHOD.name,
     rpc::SetVmMemory::METHOD.name,

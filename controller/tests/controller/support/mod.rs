@@ -149,7 +149,7 @@ impl Files {
         at
     }
 
-    fn write_config(&self, at: usize, timing: &Value) {
+    pub fn write_config(&self, at: usize, timing: &Value) {
         let all: Vec<usize> = (0..self.addrs.len()).collect();
         self.write_config_naming(at, &all, timing);
     }
@@ -259,7 +259,7 @@ impl Cluster {
         assert!(self.nodes[at].is_none());
         let started = soon("the folder is let go of", async {
             loop {
-                match Controller::start(&self.files.config(at)).await {
+                match Controller::start(&self.files.config(at), Vec::new()).await {
                     Err(error) if format!("{error:#}").contains("in use") => {
                         tokio::time::sleep(LOOK_PAUSE).await;
                     }
@@ -334,7 +334,7 @@ pub fn register(host: &str) -> v1::Command {
             cpus: 2,
             memory_mib: 4096,
         }),
-        version: "0.1.0".to_owned(),
+        version: env!("CARGO_PKG_VERSION").to_owned(),
         device_model: 1,
         boot_id: "boot-1".to_owned(),
         ..Default::default()

@@ -2,7 +2,6 @@
 
 use clap::Args;
 use drover_proto::{ApiError, Code, rpc, v1};
-use drover_views::OperationView;
 
 use super::work::{self, BackupName, Work, WorkArgs, parse_backup_name};
 use crate::client::RetryPolicy;
@@ -11,15 +10,10 @@ use crate::commands::vm::copy_options::CopyArgs;
 use crate::commands::{Session, parse_name};
 use crate::confirm::confirm;
 use crate::failure::Result;
-use crate::output::Output;
 use crate::units::instant;
 
-/// The feature level from which an operation's notes report missing images.
-const NOTES_LEVEL: u32 = 4;
 /// The feature level from which a restore keeps the replaced data that is out of reach.
 const KEPT_DATA_LEVEL: u32 = 4;
-/// Number of recent events that are searched for missing images: one page.
-const RECENT_EVENTS: u64 = 500;
 
 /// `ctl backup restore …`
 #[derive(Debug, Args)]
@@ -123,24 +117,7 @@ pub async fn restore(session: &Session, args: RestoreArgs) -> Result<()> {
     let Some(ended) = started.finish().await? else {
         return Ok(());
     };
-    // Ignore errors, because the restore has already succeeded.
-    let _ = warn_of_missing_images(session, &ended).await;
     session.out.done(&ended, &done)
-}
-
-/// Below [`NOTES_LEVEL`], prints the events about missing images that were recorded during the restore.
-async fn warn_of_missing_images(session: &Session, restore: &OperationView) -> Result<()> {
-    let client = &session.client;
-    if client.feature_level().await? < NOTES_LEVEL {
-        let last = client.events(0, 0).await?.last_seq;
-        let period = restore.created_ms..=restore.changed_ms;
-        for event in client.events(last.saturating_sub(RECENT_EVENTS), 0).await?.events {
-            if event.kind == "backup.image_missing" && period.contains(&event.time_ms) {
-                Output::warn(&event.message);
-            }
-        }
-    }
-    Ok(())
 }
 
 /// Prompts if the cluster has the backup's VM. It is found by its UUID, because it may have been renamed.

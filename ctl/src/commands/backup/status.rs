@@ -51,19 +51,6 @@ fn notes(status: &BackupStatusView) -> Vec<String> {
             problem.reason.line()
         ));
     }
-    // Older controllers send only these failures.
-    if notes.is_empty() {
-        for (what, failure) in [
-            ("backup", &status.failure),
-            ("verification or pruning", &status.maintenance_failure),
-        ] {
-            notes.extend(
-                failure
-                    .iter()
-                    .map(|why| format!("the last {what} failed: {}", why.line())),
-            );
-        }
-    }
     if !status.excluded.is_empty() {
         notes.push(format!("excluded from backups: {}", status.excluded.join(", ")));
     }
@@ -129,7 +116,7 @@ async fn read_for_remark(session: &Session, vm: &str) -> Vec<BackupStatusView> {
     try_read(session, vm, true).await.unwrap_or_default()
 }
 
-/// `None` after any error, because older controllers do not know the method.
+/// `None` after any error, because the caller only adds a remark.
 async fn try_read(session: &Session, vm: &str, allow_stale: bool) -> Option<Vec<BackupStatusView>> {
     let request = v1::ListBackupStatusRequest {
         vm: vm.to_owned(),

@@ -1,7 +1,6 @@
 //! `ctl cluster …`: the cluster as a whole.
 
 mod backup;
-mod older_controller;
 mod recovery;
 mod set;
 mod shutdown;
@@ -96,11 +95,8 @@ async fn status(session: &Session) -> Result<()> {
     };
     let cluster = ClusterView::from(cluster);
     show_cluster(session, &cluster)?;
-    let is_too_old = alert::remark_on_cluster(session, &cluster, trouble.is_some()).await;
+    alert::remark_on_cluster(session, trouble.is_some()).await;
     if trouble.is_none() {
-        if is_too_old {
-            older_controller::remark(session, &cluster).await?;
-        }
         crate::commands::backup::status::remark_on_cluster(session).await;
     }
     trouble.map_or(Ok(()), |failure: CliError| Err(failure))

@@ -6,7 +6,6 @@ use clap::{ArgGroup, Args, Subcommand, ValueEnum};
 use drover_proto::trash::RETENTION_DAYS_MAX;
 use drover_proto::{Code, feature_hold, rpc, v1};
 use drover_views::ClusterView;
-use drover_views::requests::check_team_images_applied;
 
 use crate::client::RetryPolicy;
 use crate::commands::Session;
@@ -193,7 +192,6 @@ async fn update_settings(session: &Session, request: v1::UpdateSettingsRequest) 
     let (team_images, sets_trash) = (request.team_images, request.trash_retention_ms.is_some());
     let (sets_fence, sets_witnesses) = (request.fence_after_ms.is_some(), request.witnesses.is_some());
     let view = ClusterView::from(session.client.ask::<rpc::UpdateSettings>(request).await?);
-    check_team_images_applied(team_images, view.settings.team_images)?;
     let mut sentence = format!(
         "lease: {} ms; start delay: {} ms; migration policy: {}",
         view.settings.lease_ms, view.settings.start_delay_ms, view.settings.migration_policy
@@ -259,7 +257,6 @@ async fn set_policy(session: &Session, command: &PolicyCommand) -> Result<()> {
         }
         PolicyCommand::Balance { balance } => change.balance = Some(*balance == Switch::On),
     }
-    // Every release that knows `SetPolicy` also knows `change`.
     let request = v1::SetPolicyRequest {
         request_id: String::new(),
         policy: None,

@@ -3,8 +3,8 @@
 use std::collections::BTreeSet;
 
 use clap::Args;
+use drover_proto::rpc;
 use drover_proto::v1::{self, HostState, Vm, VmState};
-use drover_proto::{ApiError, Code, rpc};
 use drover_views::{HostView, ReasonView};
 use serde::Serialize;
 
@@ -130,14 +130,7 @@ async fn send(session: &Session, name: &str) -> Result<v1::Host> {
 
 async fn rebooted_hosts(session: &Session) -> Result<Vec<String>> {
     let cluster = session.client.cluster(false, RetryPolicy::default()).await?;
-    let Some(found) = cluster
-        .availability
-        .filter(|found| found.witness_choice.is_some())
-    else {
-        let message =
-            "the controllers are too old to list rebooted hosts; name the hosts instead of --rebooted";
-        return Err(ApiError::new(Code::ProtocolVersion, message).into());
-    };
+    let found = cluster.availability.unwrap_or_default();
     let rebooted = found.undecided_hosts.into_iter().filter(|host| host.rebooted);
     Ok(rebooted.map(|host| host.name).collect())
 }

@@ -14,8 +14,8 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use clap::{Args, Subcommand};
+use drover_proto::rpc;
 use drover_proto::v1::{self, SetHostBmcRequest};
-use drover_proto::{Code, rpc};
 use drover_views::HostView;
 
 use self::unused_data::UnusedData;
@@ -213,7 +213,7 @@ pub async fn run(global: &Global, command: HostCommand) -> Result<()> {
 }
 
 /// All hosts.
-pub async fn views(session: &Session) -> Result<Vec<HostView>> {
+async fn views(session: &Session) -> Result<Vec<HostView>> {
     let hosts = session.client.hosts(RetryPolicy::default()).await?;
     Ok(hosts.into_iter().map(HostView::from).collect())
 }
@@ -284,7 +284,9 @@ async fn set(session: &Session, args: &SetHostArgs) -> Result<()> {
         host = session.client.ask::<rpc::SetHostBandwidth>(request).await?;
     }
     if sets_bmc {
-        host = set_bmc(&session.client, args).await?;
+        let asked =
+            (session.client).ask_with::<rpc::SetHostBmc>(bmc_of(args)?, RetryPolicy::default(), BMC_TIMEOUT);
+        host = asked.await?;
     } else if sets_labels {
         host = set_labels(&session.client, args).await?;
     }
@@ -317,28 +319,6 @@ async fn set(session: &Session, args: &SetHostArgs) -> Result<()> {
         });
     }
     session.out.done(&host, &done.join("; "))
-}
-
-/// Sets BMC and labels by one request. Until all controllers are upgraded, the labels take a second one.
-async fn set_bmc(client: &Client, args: &SetHostArgs) -> Result<v1::Host> {
-    let send = |request| client.ask_with::<rpc::SetHostBmc>(request, RetryPolicy::default(), BMC_TIMEOUT);
-    let mut request = bmc_of(args)?;
-    let host = match send(request.clone()).await {
-        Err(failure) if failure.code == Code::ProtocolVersion.as_str() => {
-            (request.set_labels, request.remove_labels) = Default::default();
-            send(request).await?
-        }
-        answer => answer?,
-    };
-    // `--no-label` takes a key or a whole label.
-    let has_key = |gone: &String| {
-        let key = gone.split('=').next();
-        host.labels.iter().any(|label| label.split('=').next() == key)
-    };
-    if args.labels.iter().all(|label| host.labels.contains(label)) && !args.remove.iter().any(has_key) {
-        return Ok(host);
-    }
-    set_labels(client, args).await
 }
 
 async fn set_labels(client: &Client, args: &SetHostArgs) -> Result<v1::Host> {

@@ -12,7 +12,7 @@ use std::time::Duration;
 
 use clap::Args;
 use drover_proto::data_folder::FORCED_OFF;
-use drover_proto::v1::{DestroyRequest, PowerButtonRequest, VmmDevices, VmmState};
+use drover_proto::v1::{DestroyRequest, PowerButtonRequest, VmmState};
 use drover_proto::{ApiError, Code};
 use futures_util::future::join_all;
 use nix::sys::signal::{Signal, kill};
@@ -117,7 +117,8 @@ async fn end(vmm: &Vmm, args: &ShutdownArgs, out: Output) -> Result<()> {
         return Ok(());
     }
     let request = PowerButtonRequest {
-        request: press_number(&info.devices.unwrap_or_default()),
+        // A press without a number leaves the cluster's numbers unused.
+        request: 0,
     };
     vmm.ask(Duration::ZERO, vmm.client().power_button(request))
         .await?;
@@ -126,15 +127,6 @@ async fn end(vmm: &Vmm, args: &ShutdownArgs, out: Output) -> Result<()> {
     timeout(args.timeout, await_off(vmm))
         .await
         .map_err(|_| CliError::timed_out(message))?
-}
-
-/// A VMM presses its button once for each number, and the cluster counts from 1. An older VMM knows no press without a number,
-/// so it ignores the cluster's next request.
-fn press_number(devices: &VmmDevices) -> u64 {
-    match devices.supports_unnumbered_press {
-        true => 0,
-        false => devices.power_button_seq.saturating_add(1),
-    }
 }
 
 async fn await_off(vmm: &Vmm) -> Result<()> {

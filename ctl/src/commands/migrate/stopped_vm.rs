@@ -46,7 +46,7 @@ pub async fn run(
     ));
     let ended = until_succeeded_or_cancel(client, id, wait, cancelled).await?;
     if let Ok(vm) = client.vm(&name).await {
-        warn_of_failover_obstacle(session, &vm).await;
+        warn_of_failover_obstacle(session, &vm);
     }
     let sentence = nothing_moved.unwrap_or_else(|| format!("operation {id} ({}) succeeded", ended.title));
     session.out.done(&ended, &sentence)

@@ -11,7 +11,7 @@ use std::time::Duration;
 use drover_proto::{ApiError, Code, rpc, v1};
 use drover_views::{OperationState, OperationView, StepState};
 
-use super::legacy::Job;
+use super::unrecorded::Job;
 use crate::client::Client;
 use crate::failure::{CliError, Exit, Result};
 use crate::output::Output;
@@ -28,7 +28,7 @@ pub const UNDO_TIMEOUT: Duration = Duration::from_secs(60);
 /// The work that a request has started.
 #[derive(Clone, Copy)]
 pub struct Started<'a> {
-    /// The ID of its operation; `None` below feature level 3.
+    /// The ID of its operation; `None` if the cluster has recorded none.
     operation: Option<&'a str>,
     job: Job<'a>,
 }
@@ -48,7 +48,7 @@ impl<'a> Started<'a> {
         ended.map(drop).map_err(|failure| self.of_job(failure))
     }
 
-    /// Gives a failure the code and the exit code that the command has at every feature level.
+    /// Gives a failure the code and the exit code that the command also has without an operation.
     fn of_job(self, mut failure: CliError) -> CliError {
         let is_cancelled = failure.code == Code::Cancelled.as_str();
         let code = match self.job {
@@ -57,7 +57,7 @@ impl<'a> Started<'a> {
                 return failure;
             }
             Job::Snapshot(_) if is_cancelled => Code::SnapshotNotReady,
-            Job::Restore { .. } if is_cancelled => Code::VmStopped,
+            Job::Restore(_) if is_cancelled => Code::VmStopped,
             Job::VolumeCreation(_) if is_cancelled => Code::VolumeNotFound,
             _ => return failure,
         };

@@ -1,11 +1,11 @@
 //! `ctl operation list|show|wait|cancel`, for operations of any kind.
 //!
-//! Other commands wait for their operations with [`follow`], and carry out their own with [`driven`]. [`legacy`] serves
-//! clusters that have no operations.
+//! Other commands wait for their operations with [`follow`], and carry out their own with [`driven`]. [`unrecorded`] waits
+//! for work that has no operation.
 
 pub mod driven;
 pub mod follow;
-pub mod legacy;
+pub mod unrecorded;
 
 use clap::{Args, Subcommand};
 use drover_proto::{ApiError, Code, rpc, v1};

@@ -10,7 +10,7 @@ use drover_views::{OperationView, StepState, VmView};
 
 use super::copy_options::CopyArgs;
 use crate::client::Client;
-use crate::commands::operation::{follow, legacy};
+use crate::commands::operation::follow;
 use crate::commands::{Session, parse_name};
 use crate::failure::{Exit, Result};
 use crate::units::parse_duration;
@@ -51,21 +51,13 @@ pub async fn run(session: &Session, args: &CloneArgs) -> Result<()> {
         pool: args.pool.clone().unwrap_or_default(),
         copy_options: args.copy.options(),
     };
-    match session.client.ask::<rpc::CloneVm>(request).await {
-        Ok(operation) if args.no_wait => {
-            let sentence =
-                follow::with_wait_hint(&format!("cloning {vm} as {name}"), Some(operation.id.as_str()));
-            return session.out.done(&OperationView::from(operation), &sentence);
-        }
-        Ok(operation) => cloned(session, &operation.id, args).await?,
-        Err(failure) if failure.code != Code::ProtocolVersion.as_str() => return Err(failure),
-        Err(failure) if args.copy.options().is_some() || args.team.is_some() => return Err(failure),
-        Err(failure) if args.no_wait => return Err(failure.followed_by("--no-wait needs feature level 3")),
-        Err(failure) if args.pool.is_some() => {
-            return Err(failure.followed_by("--pool needs feature level 3"));
-        }
-        Err(_) => Box::pin(legacy::clone(session, vm, name, args.timeout)).await?,
+    let operation = session.client.ask::<rpc::CloneVm>(request).await?;
+    if args.no_wait {
+        let sentence =
+            follow::with_wait_hint(&format!("cloning {vm} as {name}"), Some(operation.id.as_str()));
+        return session.out.done(&OperationView::from(operation), &sentence);
     }
+    cloned(session, &operation.id, args).await?;
     let view = VmView::from(session.client.vm(name).await?);
     session
         .out

@@ -234,9 +234,6 @@ pub struct VmActionArgs {
     /// Do not wait for the result
     #[arg(long)]
     pub no_wait: bool,
-    /// Wait for the result (default)
-    #[arg(long, hide = true, conflicts_with = "no_wait")]
-    pub wait: bool,
     /// Stop waiting after this time
     #[arg(long, value_parser = parse_duration, default_value = WAIT_DEFAULT, value_name = "DURATION")]
     pub timeout: Duration,

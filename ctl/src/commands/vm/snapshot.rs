@@ -9,7 +9,7 @@ use drover_views::{FreezePolicy, OperationView, SnapshotView, VmView};
 
 use super::copy_options::CopyArgs;
 use crate::commands::operation::follow::{self, Started, with_wait_hint};
-use crate::commands::operation::legacy::Job;
+use crate::commands::operation::unrecorded::Job;
 use crate::commands::{Session, deletion, parse_name};
 use crate::confirm::Consent;
 use crate::failure::{CliError, Exit, Result};
@@ -323,11 +323,7 @@ pub async fn restored(session: &Session, accepted: &VmView, deadline: Deadline) 
     let what = format!("{name} to {goal}");
     let sequel = format!("the operation continues, `{cancel}` cancels it");
     let wait = Wait::new(session.out, what, deadline).with_sequel(sequel);
-    let job = Job::Restore {
-        vm: name,
-        waits_for_host: true,
-    };
-    let started = Started::new(accepted.operation.as_deref(), job);
+    let started = Started::new(accepted.operation.as_deref(), Job::Restore(name));
     started.wait(&session.client, wait).await?;
     Ok(session.client.vm(name).await?.into())
 }

@@ -3,18 +3,15 @@
 use std::time::Duration;
 
 use clap::{Args, ValueEnum};
-use drover_proto::{Code, rpc, v1};
+use drover_proto::{rpc, v1};
 use drover_views::PlacementRuleKind::{self, Affinity, AntiAffinity, HostLabel};
-use drover_views::requests::{
-    FallbackStep, LabelChange, NewDisk, NewNic, NewPlacementRule, NewVm, VmChange, fallback_steps,
-};
+use drover_views::requests::{LabelChange, NewDisk, NewNic, NewPlacementRule, NewVm, VmChange};
 use drover_views::{Priority, RestartPolicy, VmView};
 
 use super::boot::{self, BOOT, BootArgs};
 use super::cloud::{self, ClearCloudArgs, CloudArgs};
 use super::devices::{parse_disk, parse_nic, runs, until};
 use super::{Goal, await_goal};
-use crate::client::Client;
 use crate::commands::Session;
 use crate::commands::migrate::policy::{POLICY_OPTIONS, PolicyArgs, PolicyChangeArgs};
 use crate::failure::{Exit, Result};
@@ -243,7 +240,7 @@ pub struct SetArgs {
     #[arg(long = "label", value_name = "KEY=VALUE", help_heading = ACCESS)]
     pub labels: Vec<String>,
     /// Remove the label with this key; can be repeated
-    #[arg(long = "no-label", alias = "remove-label", value_name = "KEY", help_heading = ACCESS)]
+    #[arg(long = "no-label", value_name = "KEY", help_heading = ACCESS)]
     pub remove_labels: Vec<String>,
     /// cloud-init options to set
     #[command(flatten)]
@@ -464,7 +461,7 @@ pub async fn set(session: &Session, args: SetArgs) -> Result<()> {
         ("note", change.note.is_some()),
     ];
     let request = change.request(name.clone())?;
-    let answer = update(&session.client, request).await;
+    let answer = session.client.ask::<rpc::UpdateVm>(request).await;
     let mut vm = answer.map_err(|mut error| {
         let grows = memory_size.is_none() && memory_target_mib.is_some_and(|mib| mib > before.memory_mib);
         if grows && matches!(error.exit, Exit::Usage | Exit::Refused) {
@@ -502,21 +499,6 @@ pub async fn set(session: &Session, args: SetArgs) -> Result<()> {
         }
     }
     session.out.done(&view, &text)
-}
-
-/// Sends `UpdateVm`, or its fallback if a controller is too old for it.
-async fn update(client: &Client, request: v1::UpdateVmRequest) -> Result<v1::Vm> {
-    let mut answer = client.ask::<rpc::UpdateVm>(request.clone()).await;
-    if matches!(&answer, Err(failure) if failure.code == Code::ProtocolVersion.as_str()) {
-        for step in fallback_steps(request) {
-            answer = Ok(match step {
-                FallbackStep::Spec(part) => client.ask::<rpc::ChangeVm>(part).await?,
-                FallbackStep::Availability(part) => client.ask::<rpc::SetVmAvailability>(part).await?,
-                FallbackStep::Memory(part) => client.ask::<rpc::SetVmMemory>(part).await?,
-            });
-        }
-    }
-    answer
 }
 
 /// Whether `--memory` sets the balloon target rather than the size of the VM.

@@ -15,7 +15,6 @@ mod migration;
 mod migration_policy;
 mod network;
 mod new_migration;
-mod newer_fields;
 mod nic;
 mod notify;
 mod operation;
@@ -41,12 +40,6 @@ pub use self::migration::MigrationRequest;
 pub use self::migration_policy::MigrationPolicyChange;
 pub use self::network::{NetworkChange, NewNetwork, NewPortForward};
 pub use self::new_migration::NewMigration;
-pub use self::newer_fields::{
-    NewerField, check_autostart_supported, check_boot_disk_supported, check_clone_pool_supported,
-    check_disks_only_supported, check_guest_agent_supported, check_io_limits_supported,
-    check_migration_policy_supported, check_network_boot_supported, check_tcp_supported,
-    check_team_images_applied, check_team_supported, check_vcpus_supported,
-};
 pub use self::nic::NicChange;
 pub use self::notify::{ALL_KINDS, NewSilence, NotifyCredentials, NotifyTargetSettings, silence_deletion};
 pub use self::operation::{NewClone, NewOperation, OperationFailure, OperationOutcome, copy_options};
@@ -55,7 +48,7 @@ pub use self::publication::NewPublication;
 pub use self::quota::QuotaChange;
 pub use self::rules::NewPlacementRule;
 pub use self::vm::{NewCloudInit, NewDisk, NewNic, NewVm};
-pub use self::vm_change::{CloudInitChange, FallbackStep, VmChange, fallback_steps};
+pub use self::vm_change::{CloudInitChange, VmChange};
 pub use self::volume::NewVolume;
 
 /// For `#[serde(default, deserialize_with = …)]`: distinguishes `null`, which removes a value, from a missing field.

@@ -1,6 +1,5 @@
 //! The request that changes a VM, and its replacement for controllers that do not know `UpdateVm`.
 
-use drover_proto::vcpus::VCPUS_MAX_OLDER;
 use drover_proto::{ApiError, v1};
 use serde::{Deserialize, Deserializer};
 use utoipa::ToSchema;
@@ -247,100 +246,6 @@ fn text_as_bytes<'de, D: Deserializer<'de>>(input: D) -> Result<Option<Vec<u8>>,
     Ok(text.map(String::into_bytes))
 }
 
-/// A part of an update, as a request that released controllers know.
-#[derive(Debug)]
-pub enum FallbackStep {
-    /// Size, host, rules and labels.
-    Spec(v1::ChangeVmRequest),
-    /// Restart policy and priority.
-    Availability(v1::SetVmAvailabilityRequest),
-    /// Balloon target.
-    Memory(v1::SetVmMemoryRequest),
-}
-
-/// The requests to send, in this order, after `update` was refused with `protocol_version`. Empty if they could not make
-/// all of its changes, so that the refusal stands.
-///
-/// The balloon target comes last: the oldest release knows only that request, and so refuses before any change.
-pub fn fallback_steps(update: v1::UpdateVmRequest) -> Vec<FallbackStep> {
-    let v1::UpdateVmRequest {
-        request_id: _,
-        vm,
-        vcpus,
-        max_vcpus: None,
-        memory_mib,
-        cpu_profile,
-        boot: 0,
-        boot_order,
-        boot_once: None,
-        boot_disk,
-        cdrom: None,
-        cdrom_url: _,
-        autostart: None,
-        note: None,
-        protected: None,
-        guest_agent: None,
-        migration_policy: None,
-        io_limits,
-        kernel: None,
-        initrd: None,
-        cmdline: None,
-        clear_cloud_init: false,
-        cloud_init: None,
-        memory_target_mib,
-        restart,
-        priority,
-        host,
-        clear_rules,
-        rules,
-        set_labels,
-        remove_labels,
-    } = update
-    else {
-        return Vec::new();
-    };
-    if vcpus > VCPUS_MAX_OLDER
-        || !cpu_profile.is_empty()
-        || !boot_order.is_empty()
-        || !boot_disk.is_empty()
-        || !io_limits.is_empty()
-    {
-        return Vec::new();
-    }
-    let mut steps = Vec::new();
-    if restart != 0 || priority != 0 {
-        steps.push(FallbackStep::Availability(v1::SetVmAvailabilityRequest {
-            request_id: String::new(),
-            vm: vm.clone(),
-            restart,
-            priority,
-        }));
-    }
-    if let Some(memory_mib) = memory_target_mib {
-        steps.push(FallbackStep::Memory(v1::SetVmMemoryRequest {
-            request_id: String::new(),
-            vm: vm.clone(),
-            memory_mib,
-        }));
-    }
-    let spec = v1::ChangeVmRequest {
-        request_id: String::new(),
-        vm: String::new(),
-        vcpus,
-        memory_mib,
-        host,
-        clear_rules,
-        rules,
-        set_labels,
-        remove_labels,
-    };
-    // An update that changes nothing still needs an answer.
-    if spec != v1::ChangeVmRequest::default() || steps.is_empty() {
-        steps.insert(0, FallbackStep::Spec(v1::ChangeVmRequest { vm, ..spec }));
-    }
-    steps
-}
-
 #[cfg(test)]
 mod tests {
     use serde_json::{Value, from_value, json};
@@ -371,43 +276,6 @@ mod tests {
         let cloud = update.cloud_init.unwrap();
         assert!(cloud.clear_ssh_keys && !cloud.clear_hostname && !cloud.clear_network_config);
         assert_eq!(cloud.set.unwrap().user_data, b"#!/bin/sh");
-    }
-
-    #[test]
-    fn the_fallback_has_only_the_steps_that_it_needs_and_the_balloon_last() {
-        use FallbackStep::{Availability, Memory, Spec};
-        let steps = |body| fallback_steps(request(body));
-        let all = steps(json!({"memory_target_mib": 64, "priority": "high", "vcpus": 2}));
-        assert!(matches!(&all[..], [Spec(spec), Availability(_), Memory(_)] if spec.vm == "web"));
-        assert!(matches!(steps(json!({"memory_target_mib": 64}))[..], [Memory(_)]));
-        assert!(matches!(steps(json!({}))[..], [Spec(_)]));
-    }
-
-    #[test]
-    fn a_setting_that_only_an_update_has_prevents_the_whole_fallback() {
-        for mut body in [
-            json!({"cpu_profile": "host"}),
-            json!({"vcpus": 33}),
-            json!({"max_vcpus": 4}),
-            json!({"max_vcpus": null}),
-            json!({"guest_agent": false}),
-            json!({"boot": "uefi"}),
-            json!({"boot_order": null}),
-            json!({"boot_once": null}),
-            json!({"boot_disk": "root"}),
-            json!({"cdrom": null}),
-            json!({"kernel": "linux"}),
-            json!({"initrd": null}),
-            json!({"cmdline": ""}),
-            json!({"note": null}),
-            json!({"cloud_init": null}),
-            json!({"cloud_init": {}}),
-            json!({"migration_policy": null}),
-            json!({"io_limits": [{"kind": "disk"}]}),
-        ] {
-            body["priority"] = json!("high");
-            assert!(fallback_steps(request(body.clone())).is_empty(), "{body}");
-        }
     }
 
     #[test]

@@ -117,6 +117,6 @@ fn a_disk_that_the_guest_does_not_release_is_backed_up_and_can_be_kept() {
     assert_eq!(cluster.disks(VM), [ROOT, DATA], "the detach still waits");
     // The command waits until the VMM has withdrawn its request.
     cluster.run(&format!("vm attach-disk {VM} {DATA}"));
-    cluster.run(&format!("vm stop {VM} --wait"));
+    cluster.run(&format!("vm stop {VM}"));
     assert_eq!(cluster.disks(VM), [ROOT, DATA]);
 }

@@ -193,7 +193,7 @@ fn volume_cannot_be_used_until_its_image_is_imported() {
     assert_eq!((made.size_bytes, made.image_blake3.as_str()), (3 * MIB, "d1"));
     assert!(made.importing && made.content_id > 0);
     let fills = |c: &Cluster, host: &str| desired(&c.state, host).image_imports();
-    assert_eq!(fills(&c, "host1"), std::slice::from_ref(&made));
+    assert_eq!(fills(&c, "host1"), std::slice::from_ref(&*made));
     assert_eq!((fills(&c, "host2").len(), fills(&c, "host3").len()), (0, 0));
     let not_ready = |c: &mut Cluster| {
         let had = refusal(c, create_with_disks("vm1", &["root"]));

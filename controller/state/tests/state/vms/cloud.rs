@@ -198,7 +198,7 @@ fn restored_run_keeps_the_seed_files_of_its_snapshot() {
     let first = seed(&c, "host1");
     let taken = c.ok(take("vm1", "nightly")).snapshot.unwrap();
     let has = |message: &dyn Fn() -> Vec<u8>| message().windows(7).any(|at| at == b"hunter2");
-    assert!(!has(&|| prost::Message::encode_to_vec(&taken)) && taken.seed.is_none());
+    assert!(!has(&|| prost::Message::encode_to_vec(&*taken)) && taken.seed.is_none());
     let told = desired(&c.state, "host1").vms.remove(0).snapshot.unwrap();
     assert!(!has(&|| prost::Message::encode_to_vec(&told)) && told.seed.is_none());
     c.ok(news("host1", "s1", 1, SnapshotUpdate::Done));

@@ -27,9 +27,6 @@ pub async fn begin(client: &Client, out: Output, deadline: Deadline) -> Result<D
                 }
                 tokio::time::sleep(POLL_INTERVAL).await;
             }
-            Err(failure) if failure.code == Code::ProtocolVersion.as_str() => {
-                return Err(failure.followed_by("a validation needs a cluster at feature level 3"));
-            }
             begun => return begun,
         }
     }

@@ -11,7 +11,6 @@ use super::plan::{Plan, PlannedDisk, Source, whole_mib};
 use crate::client::{RetryPolicy, request_id};
 use crate::commands::operation::driven::Driven;
 use crate::commands::operation::follow::{self, UNDO_TIMEOUT};
-use crate::commands::operation::legacy;
 use crate::commands::{Session, image, volume};
 use crate::failure::{CliError, Exit, Result};
 use crate::interrupt::Interrupts;
@@ -22,23 +21,16 @@ const TAG_CHARS: usize = 12;
 /// An import outlasts an outage of the network of this length.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(150);
 
-/// An import, with the names of the objects that it may have created.
+/// An import in progress.
 struct Creation<'a> {
     session: &'a Session,
     interrupts: &'a mut Interrupts,
     tag: String,
-    images: Vec<String>,
-    volumes: Vec<String>,
 }
 
 /// Creates the VM, stopped, and enters the volumes' sizes into the plan. A failure leaves nothing but what its message names.
 pub async fn create(session: &Session, plan: &mut Plan, interrupts: &mut Interrupts) -> Result<VmView> {
-    let operation = match Driven::begin(&session.client, "vm-import", &plan.name, IDLE_TIMEOUT).await {
-        Err(failure) if failure.code == Code::ProtocolVersion.as_str() => {
-            return Box::pin(create_without_operation(session, plan, interrupts)).await;
-        }
-        begun => begun?,
-    };
+    let operation = Driven::begin(&session.client, "vm-import", &plan.name, IDLE_TIMEOUT).await?;
     let within = Session {
         client: operation.client()?,
         out: session.out,
@@ -69,45 +61,10 @@ pub async fn create(session: &Session, plan: &mut Plan, interrupts: &mut Interru
         (Err(failure), _) => return Err(failure.followed_by(&left.unwrap_or_default())),
     };
     if let Some(left) = left {
-        warn(session, plan, left);
+        session.out.note(&format!("warning: {left}"));
+        plan.warnings.push(left);
     }
     Ok(vm)
-}
-
-/// Below feature level 3 the user has to remove what is left.
-async fn create_without_operation(
-    session: &Session,
-    plan: &mut Plan,
-    interrupts: &mut Interrupts,
-) -> Result<VmView> {
-    let mut creation = Creation::new(session, interrupts)?;
-    let prepared = creation.prepare(plan).await;
-    let remedy = legacy::leftovers(&creation.volumes, &creation.images).unwrap_or_default();
-    let spec = prepared.map_err(|failure| failure.followed_by(&remedy))?;
-    creation.images.retain(|image| *image != spec.cdrom);
-    match create_vm(session, spec).await {
-        Ok(vm) => {
-            if let Some(remedy) = legacy::leftovers(&[], &creation.images) {
-                warn(session, plan, remedy);
-            }
-            Ok(vm)
-        }
-        Err(failure) if failure.is_unanswered() => {
-            let only = if remedy.is_empty() {
-                ""
-            } else {
-                "; only if it does not, "
-            };
-            let doubt = format!("VM {} may exist, see `ctl vm list`{only}{remedy}", plan.name);
-            Err(failure.followed_by(&doubt))
-        }
-        Err(failure) => Err(failure.followed_by(&remedy)),
-    }
-}
-
-fn warn(session: &Session, plan: &mut Plan, warning: String) {
-    session.out.note(&format!("warning: {warning}"));
-    plan.warnings.push(warning);
 }
 
 async fn create_vm(session: &Session, spec: v1::VmSpec) -> Result<VmView> {
@@ -125,16 +82,14 @@ impl<'a> Creation<'a> {
             session,
             interrupts,
             tag: request_id()?.chars().take(TAG_CHARS).collect(),
-            images: Vec::new(),
-            volumes: Vec::new(),
         })
     }
 
     /// Creates the volumes and the CD, and returns the VM that uses them.
     async fn prepare(&mut self, plan: &mut Plan) -> Result<v1::VmSpec> {
         let mut spec = plan.spec();
-        for disk in &mut plan.disks {
-            disk.size_bytes = self.create_volume(disk, &plan.pool).await?;
+        for (disk, number) in plan.disks.iter_mut().zip(1..) {
+            disk.size_bytes = self.create_volume(disk, number, &plan.pool).await?;
         }
         if let Some(cd) = &plan.cdrom {
             spec.cdrom = format!("{}-cd-{}.iso", plan.name, self.tag);
@@ -146,16 +101,11 @@ impl<'a> Creation<'a> {
     }
 
     /// Returns the volume's size.
-    async fn create_volume(&mut self, disk: &PlannedDisk, pool: &str) -> Result<u64> {
+    async fn create_volume(&mut self, disk: &PlannedDisk, number: u32, pool: &str) -> Result<u64> {
         let session = self.session;
         let (mut image, mut size_bytes) = (None, disk.size_bytes);
         if let Some(source) = &disk.file {
-            let name = format!(
-                "import-{}-{}.{}",
-                self.tag,
-                self.volumes.len() + 1,
-                source.ending()
-            );
+            let name = format!("import-{}-{number}.{}", self.tag, source.ending());
             let reported = self.upload(source, &name, Some(pool)).await?;
             size_bytes = size_bytes.max(whole_mib(reported.disk_bytes));
             image = Some(name);
@@ -168,11 +118,7 @@ impl<'a> Creation<'a> {
             export: None,
             team: None,
         };
-        let created = session.client.ask::<rpc::CreateVolume>(new.into()).await;
-        if created.as_ref().err().is_none_or(CliError::is_unanswered) {
-            self.volumes.push(disk.volume.clone());
-        }
-        let created = VolumeView::from(created?);
+        let created = VolumeView::from(session.client.ask::<rpc::CreateVolume>(new.into()).await?);
         if created.state == VolumeState::Importing {
             let filled = volume::imported(session, &created, Deadline::never());
             let named = |failure: CliError| match failure.exit {
@@ -181,11 +127,9 @@ impl<'a> Creation<'a> {
             };
             self.interrupts.during(filled).await.map_err(named)?;
         }
-        // At once, so that the hosts need space for only one disk.
-        if let Some(image) = image
-            && remove_image(session, &image).await
-        {
-            self.images.retain(|other| *other != image);
+        // At once, so that the hosts need space for only one disk. After a failure, the operation's cleanup tries again.
+        if let Some(image) = image {
+            let _ = image::delete(session, &image).await;
         }
         Ok(size_bytes)
     }
@@ -193,13 +137,7 @@ impl<'a> Creation<'a> {
     /// Uploads a file, and waits until a host with `pool` has found it usable.
     async fn upload(&mut self, source: &Source, name: &str, pool: Option<&str>) -> Result<v1::Image> {
         let (session, file) = (self.session, source.member.name.escape_debug().to_string());
-        self.images.push(name.to_owned());
-        let hosts = image::upload(session, name, source.open()?, self.interrupts).await;
-        if matches!(&hosts, Err(failure) if failure.code == Code::Denied.as_str()) {
-            // Nothing was stored, and this user may not delete an image either.
-            self.images.pop();
-        }
-        let hosts = hosts?;
+        let hosts = image::upload(session, name, source.open()?, self.interrupts).await?;
         let ask = async || {
             let mut all = session.client.hosts(RetryPolicy::default()).await?;
             all.retain(|host| host.is_reachable());
@@ -256,12 +194,4 @@ fn usable_image(
     }
     let message = "no suitable host is up; see `ctl host list`";
     Err(failure.unwrap_or_else(|| CliError::with_code(Exit::Refused, Code::HostDown, message)))
-}
-
-/// Returns whether no host has the image any more.
-async fn remove_image(session: &Session, name: &str) -> bool {
-    match image::delete(session, name).await {
-        Ok(view) => view.failures().is_empty(),
-        Err(failure) => failure.code == Code::ImageNotFound.as_str(),
-    }
 }

@@ -134,10 +134,7 @@ pub async fn run(session: &Session, args: &ImportArgs) -> Result<()> {
         vm: args.vm.as_deref(),
         configuration: args.configuration.as_deref(),
     })?;
-    let has_network_boot = definition.boot_order.contains(&drover_ovf::BootDevice::Network)
-        && drover_views::requests::check_network_boot_supported(session.client.feature_level().await?)
-            .is_ok();
-    let mut plan = Plan::new(args, &package, definition, has_network_boot)?;
+    let mut plan = Plan::new(args, &package, definition)?;
     if args.pool.is_none()
         && let Some(pool) = pool::instead_of_default(session, &plan).await?
     {
@@ -164,7 +161,7 @@ pub async fn run(session: &Session, args: &ImportArgs) -> Result<()> {
     if vm.spec.restart != RestartPolicy::Never
         && let Ok(created) = session.client.vm(&plan.name).await
     {
-        warn_of_failover_obstacle(session, &created).await;
+        warn_of_failover_obstacle(session, &created);
     }
     if args.start {
         let started = interrupts.during(start(session, &plan.name)).await;

@@ -143,8 +143,7 @@ fn ending(name: &str, is_gzip: bool) -> String {
 }
 
 impl Plan {
-    /// `has_network_boot`: whether the cluster supports that.
-    pub fn new(args: &ImportArgs, package: &Package, vm: Definition, has_network_boot: bool) -> Result<Self> {
+    pub fn new(args: &ImportArgs, package: &Package, vm: Definition) -> Result<Self> {
         let refusal = refusal(&vm, &args.without);
         let boot = args.boot.unwrap_or_else(|| boot_mode(&vm));
         let machine = vm.machine;
@@ -176,11 +175,7 @@ impl Plan {
         }
         let cdrom = source(&machine.cd)?;
         let mut ignored = machine.ignored;
-        let network_lacks = [
-            (boot != BootMode::Uefi, "UEFI"),
-            (args.nics.is_empty(), "a NIC"),
-            (!has_network_boot, "feature level 3"),
-        ];
+        let network_lacks = [(boot != BootMode::Uefi, "UEFI"), (args.nics.is_empty(), "a NIC")];
         let network_lacks = network_lacks
             .into_iter()
             .find_map(|(lacks, what)| lacks.then_some(what));

@@ -1,22 +1,20 @@
-//! Clusters below feature level 3 have no operations. There `ctl` polls the object, without progress, and clones a VM
-//! step by step.
-
-use std::time::Duration;
+//! Work that has no operation: the cluster or the team's user has reached the limit of operations, or the feature level is
+//! below 3. `ctl` then polls the object, without progress.
 
 use drover_proto::{ApiError, Code, rpc, v1};
 use drover_views::{ReasonView, SnapshotPhase, SnapshotView, VolumeState, VolumeView};
 
 use crate::client::Client;
-use crate::commands::{Session, parse_name};
 use crate::failure::{CliError, Exit, Result};
-use crate::wait::{Deadline, Wait, WaitStatus};
+use crate::wait::{Wait, WaitStatus};
 
 /// Work in progress, with the response that has started it.
 #[derive(Clone, Copy)]
 pub enum Job<'a> {
     Snapshot(&'a SnapshotView),
     SnapshotDeletion(&'a SnapshotView),
-    Restore { vm: &'a str, waits_for_host: bool },
+    /// The restore of the VM with this name.
+    Restore(&'a str),
     VolumeCreation(&'a VolumeView),
     VolumeMove(&'a VolumeView),
 }
@@ -52,9 +50,7 @@ impl Job<'_> {
                 Err(failure) if failure.code == Code::SnapshotNotFound.as_str() => Ok(None),
                 Err(failure) => Err(failure),
             },
-            Self::Restore { vm, waits_for_host } => {
-                pending_restore(vm, &client.vm(vm).await?, waits_for_host)
-            }
+            Self::Restore(vm) => pending_restore(vm, &client.vm(vm).await?),
             Self::VolumeCreation(begun) => {
                 let now = client.volume_again(begun).await?;
                 match now.state {
@@ -107,7 +103,7 @@ impl Job<'_> {
                 };
                 client.ask::<rpc::CancelVolumeMove>(request).await.map(drop)
             }
-            Self::SnapshotDeletion(_) | Self::Restore { .. } => Ok(()),
+            Self::SnapshotDeletion(_) | Self::Restore(_) => Ok(()),
         }
     }
 }
@@ -123,7 +119,7 @@ fn failed(reason: Option<&ReasonView>, otherwise: Code, message: String) -> CliE
     }
 }
 
-fn pending_restore(name: &str, vm: &v1::Vm, waits_for_host: bool) -> Result<Option<String>> {
+fn pending_restore(name: &str, vm: &v1::Vm) -> Result<Option<String>> {
     let reason = vm.reason.clone().unwrap_or_default();
     let ended = |exit, code: &str, what: String| Err(CliError::new(exit, code, format!("{name} {what}")));
     match vm.state() {
@@ -134,13 +130,6 @@ fn pending_restore(name: &str, vm: &v1::Vm, waits_for_host: bool) -> Result<Opti
             Code::VmStopped.as_str(),
             "was stopped in the meantime".to_owned(),
         ),
-        v1::VmState::Pending if !waits_for_host && reason.code == Code::NoHostFits.as_str() => {
-            let what = format!(
-                "was created, and continues to wait for a host: {}",
-                reason.message
-            );
-            ended(Exit::Refused, &reason.code, what)
-        }
         _ => Ok(Some(reason.message.clone())),
     }
 }
@@ -155,84 +144,6 @@ async fn delete_snapshot(client: &Client, snapshot: &SnapshotView) -> Result<()>
         Err(failure) if failure.code != Code::SnapshotNotFound.as_str() => Err(failure),
         _ => Ok(()),
     }
-}
-
-/// Clones a VM through a temporary snapshot. Waits for a suitable host only with a `timeout`.
-pub async fn clone(session: &Session, vm: &str, name: &str, timeout: Option<Duration>) -> Result<()> {
-    let (client, deadline) = (&session.client, Deadline::after(timeout));
-    check_clone_name(client, vm, name).await?;
-    let request = v1::CreateSnapshotRequest {
-        vm: vm.to_owned(),
-        ..Default::default()
-    };
-    let snapshot = SnapshotView::from(client.ask::<rpc::CreateSnapshot>(request).await?);
-    let id = &snapshot.id;
-    let cloned = async {
-        let what = format!("snapshot {id} of {vm}");
-        let sequel = format!("{name} was not created");
-        let wait = Wait::new(session.out, what, deadline).with_sequel(sequel);
-        Job::Snapshot(&snapshot).wait(client, wait).await?;
-        let request = v1::RestoreVmRequest {
-            request_id: String::new(),
-            vm: vm.to_owned(),
-            snapshot: id.clone(),
-            clone: name.to_owned(),
-            new_addresses: true,
-            pool: String::new(),
-            copy_options: None,
-            disks_only: false,
-        };
-        client.ask::<rpc::RestoreVm>(request).await?;
-        let restore = Job::Restore {
-            vm: name,
-            waits_for_host: timeout.is_some(),
-        };
-        let wait = Wait::new(session.out, format!("{name} to be running"), deadline);
-        restore.wait(client, wait).await
-    };
-    let cloned = cloned.await;
-    let remedy = format!("delete the temporary snapshot later with `ctl vm snapshot delete {vm} {id}`");
-    match (cloned, delete_snapshot(client, &snapshot).await) {
-        (cloned, Ok(())) => cloned,
-        (Ok(()), Err(failure)) => Err(failure.followed_by(&format!("{name} runs, but {remedy}"))),
-        (Err(failure), Err(_)) => Err(failure.followed_by(&remedy)),
-    }
-}
-
-/// Rejects a name that the cluster would reject only after the snapshot was taken.
-async fn check_clone_name(client: &Client, vm: &str, name: &str) -> Result<()> {
-    let refusal = |code: Code, message: String| CliError::from(ApiError::new(code, message).field("clone"));
-    parse_name(name).map_err(|message| refusal(Code::InvalidArgument, message))?;
-    if name.starts_with('-') || name.ends_with('-') {
-        let message = format!("invalid name {name:?}, it must begin and end with a letter or digit");
-        return Err(refusal(Code::InvalidArgument, message));
-    }
-    if client.find_vm(name).await?.is_some() {
-        return Err(refusal(Code::VmExists, format!("VM {name:?} already exists")));
-    }
-    let spec = client.vm(vm).await?.spec.unwrap_or_default();
-    let volumes = client.volumes().await?;
-    for disk in spec.guest_disks().filter(|disk| !disk.read_only) {
-        let copy = format!("{name}-{}", disk.volume);
-        if parse_name(&copy).is_err() {
-            let message = format!("the name {name} is too long for its volume {copy}");
-            return Err(refusal(Code::InvalidArgument, message));
-        }
-        if volumes.iter().any(|volume| volume.name == copy) {
-            let message = format!("volume {copy} already exists: choose another name than {name}");
-            return Err(refusal(Code::VolumeExists, message));
-        }
-    }
-    Ok(())
-}
-
-/// The commands that delete what an import may have left; `None` if it has left nothing.
-pub fn leftovers(volumes: &[String], images: &[String]) -> Option<String> {
-    // Volumes first, because an image cannot be deleted while it is being imported.
-    let volumes = volumes.iter().map(|name| format!("`ctl volume delete {name}`"));
-    let images = images.iter().map(|name| format!("`ctl image delete {name}`"));
-    let commands: Vec<String> = volumes.chain(images).collect();
-    (!commands.is_empty()).then(|| format!("remove what the import has left with {}", commands.join(", ")))
 }
 
 #[cfg(test)]
@@ -256,7 +167,7 @@ mod tests {
                 restore: has_restore.then(v1::Restore::default),
                 ..v1::Vm::default()
             };
-            let found = pending_restore("vm1", &vm, true).map(|pending| pending.is_some());
+            let found = pending_restore("vm1", &vm).map(|pending| pending.is_some());
             assert_eq!(found.map_err(|failure| failure.exit), is_pending, "{vm:?}");
         }
     }
