@@ -11,6 +11,7 @@ mod connection_limits;
 pub mod consensus;
 pub mod data_folder;
 mod host_facts;
+pub mod leader;
 mod machine_ip;
 mod metrics;
 pub mod notify;

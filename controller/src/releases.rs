@@ -22,7 +22,7 @@ pub(crate) fn too_old(program: &str) -> ApiError {
 
 /// Fails if the host's agent is older than the previous release. A version that cannot be parsed passes.
 pub(crate) fn check_agent(host: &HostSpec) -> Result<(), ApiError> {
-    let mut numbers = host.version.split('.').map(|number| number.parse().ok());
+    let mut numbers = host.version.split('.').map(|number| number.parse::<u32>().ok());
     match numbers.next().flatten().zip(numbers.next().flatten()) {
         Some(version) if version < PREVIOUS => {
             Err(too_old(&format!("the agent on {}", host.name)).field("spec.version"))

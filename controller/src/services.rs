@@ -18,13 +18,13 @@ use parking_lot::Mutex;
 use tokio::task::JoinSet;
 use tonic::service::Routes;
 
-use crate::api::memory::leader_memory::LeaderMemory;
 use crate::api::{Api, run_problem_task};
 use crate::backup_workers::BackupWorkers;
 use crate::bmc::Bmcs;
 use crate::config::Config;
 use crate::consensus::{Consensus, Member, Peer, is_transient, name_formation};
 use crate::data_folder::DataFolder;
+use crate::leader::memory::LeaderMemory;
 use crate::metrics::HttpMetrics;
 use crate::request_limits::{self, RequestLimits};
 use crate::threads::{Threads, on_users_threads};

@@ -11,7 +11,6 @@
 //! | `backups` | handlers for the backups of VMs |
 //! | `ceph` | handlers for Ceph on the hosts, and the leader's calls to Ceph |
 //! | `operations` | handlers for long-running operations |
-//! | `memory` | the leader's in-memory data, shared with reconcilers and metrics |
 //!
 //! Handlers are thin, because `apply` validates requests on every replica. A handler identifies the caller, forwards
 //! the request to the leader, and waits if requested.
@@ -23,7 +22,6 @@ mod calls;
 mod ceph;
 mod cluster;
 mod guests;
-pub mod memory;
 mod operations;
 mod storage;
 
@@ -47,13 +45,13 @@ use self::cluster::admission::Admission;
 pub(crate) use self::cluster::authority::believed;
 pub(crate) use self::cluster::problem_task::run as run_problem_task;
 pub(crate) use self::guests::connect::connect as connect_port;
-pub use self::memory::leader_memory::LeaderMemory;
 pub(crate) use self::storage::downloads::{Downloads, UrlImport};
 pub use self::storage::downloads::{MediaConfig, UrlPrefix};
 pub(crate) use self::storage::images::import as import_image;
 use crate::backup_workers::BackupWorkers;
 use crate::bmc::Bmcs;
 use crate::consensus::Consensus;
+use crate::leader::memory::LeaderMemory;
 use crate::notify::NotifySender;
 
 /// Maximum size of a client's request, in bytes. The largest request has 64 KiB of console input.

@@ -26,7 +26,7 @@ use tokio::time::{Instant, sleep_until};
 use super::peer::not_leader;
 use super::proposal_queue::{Class, InFlight, Lane, ProposalQueue};
 use super::state_machine::Shared;
-use super::types::{Proposal, Raft};
+use super::types::{Proposal, Raft, is_of_user};
 use crate::pieces::pieces;
 
 /// Maximum size of a log entry in bytes. A message to a follower has room for several entries.
@@ -85,10 +85,6 @@ impl Waiting {
             _ => Class::Cluster,
         }
     }
-}
-
-pub(super) fn is_of_user(command: &v1::Command) -> bool {
-    command.caller.starts_with("user/")
 }
 
 /// The handle of the task that writes entries.

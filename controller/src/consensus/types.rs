@@ -38,3 +38,8 @@ pub(crate) type Membership = openraft::Membership<u64, Address>;
 pub(crate) type StoredMembership = openraft::StoredMembership<u64, Address>;
 pub(crate) type SnapshotMeta = openraft::SnapshotMeta<u64, Address>;
 pub(crate) type Metrics = openraft::RaftMetrics<u64, Address>;
+
+/// Whether a user has asked for the command.
+pub(super) fn is_of_user(command: &v1::Command) -> bool {
+    command.caller.starts_with("user/")
+}

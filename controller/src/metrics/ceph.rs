@@ -11,8 +11,8 @@ use prometheus_client::collector::Collector;
 use prometheus_client::encoding::DescriptorEncoder;
 
 use super::gauges::{Figure, gauges, label_value};
-use crate::api::memory::leader_memory::LeaderMemory;
 use crate::consensus::Consensus;
+use crate::leader::memory::LeaderMemory;
 use crate::problems::ceph::{AGE_MAX, is_polled};
 
 type Series = (Vec<(&'static str, String)>, f64);

@@ -10,7 +10,7 @@ use prometheus_client::encoding::{DescriptorEncoder, NoLabelSet};
 use prometheus_client::metrics::MetricType;
 
 use super::gauges::gauges;
-use crate::api::LeaderMemory;
+use crate::leader::memory::LeaderMemory;
 
 pub(super) fn encode(
     encoder: &mut DescriptorEncoder<'_>,

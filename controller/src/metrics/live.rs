@@ -14,9 +14,9 @@ use prometheus_client::metrics::MetricType;
 
 use super::gauges::{Figure, gauges, label_value};
 use super::{hosts, load, pools};
-use crate::api::memory::availability::{NO_WITNESSES, availability};
-use crate::api::memory::leader_memory::LeaderMemory;
 use crate::consensus::Consensus;
+use crate::leader::availability::{NO_WITNESSES, availability};
+use crate::leader::memory::LeaderMemory;
 use crate::problems::pools::PoolSpace;
 use crate::problems::vms::{is_unresponsive, troubled_disks};
 

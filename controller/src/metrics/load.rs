@@ -11,8 +11,8 @@ use prometheus_client::collector::Collector;
 use prometheus_client::encoding::DescriptorEncoder;
 
 use super::gauges::{Figure, gauges};
-use crate::api::LeaderMemory;
 use crate::consensus::Consensus;
+use crate::leader::memory::LeaderMemory;
 
 const FIGURES: [Figure<Load>; 11] = [
     ("cpu_ratio", "Time for which the CPUs ran, per CPU", |load| {

@@ -12,13 +12,12 @@
 //! | `ceph` | health, space and daemons of Ceph on the hosts | the leader |
 //! | `backups` | ages and failures of backups, for each store and each VM | the leader |
 //! | `http` | requests at the port for browsers and programs | every controller: sum them |
-//! | `finished` | counters and histograms of migrations that ended while this controller was the leader | every controller: sum them |
+//! | `leader::finished_migrations` | counters and histograms of migrations that ended while this controller was the leader | every controller: sum them |
 //!
 //! The format is OpenMetrics 1.0. The port supports only HTTP/2, which Prometheus and curl select automatically (ALPN).
 
 mod backups;
 mod ceph;
-pub mod finished;
 mod firewall;
 mod gauges;
 mod hosts;
@@ -44,8 +43,8 @@ use tonic::metadata::MetadataMap;
 
 pub(crate) use self::http::HttpMetrics;
 use self::live::LiveGauges;
-use crate::api::memory::leader_memory::LeaderMemory;
 use crate::consensus::Consensus;
+use crate::leader::memory::LeaderMemory;
 
 pub(crate) const PATH: &str = "/metrics";
 /// The path of the per-VM metrics. They are separate so that their volume cannot push the alerting scrape over a limit.

@@ -10,7 +10,7 @@ use prometheus_client::collector::Collector;
 use prometheus_client::encoding::DescriptorEncoder;
 
 use super::gauges::{gauges, label_value};
-use crate::api::memory::leader_memory::LeaderMemory;
+use crate::leader::memory::LeaderMemory;
 
 /// Maximum number of series of one kind about VMs or their backups. Every host keeps its own series.
 const VM_SERIES_PER_KIND_MAX: usize = 100;

@@ -11,7 +11,7 @@ use drover_state::State;
 use drover_state::migration_policy::automatic_plan;
 
 use super::{Clock, Reconciler};
-use crate::api::LeaderMemory;
+use crate::leader::memory::LeaderMemory;
 
 /// Balancing pauses while at least this many migrations are active.
 const AT_ONCE_MAX: usize = 2;

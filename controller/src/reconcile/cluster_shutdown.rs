@@ -10,7 +10,7 @@ use drover_state::limits::BOOT_WAIT_MS;
 use drover_state::{State, Topic};
 
 use super::{Clock, Reconciler};
-use crate::api::memory::leader_memory::LeaderMemory;
+use crate::leader::memory::LeaderMemory;
 
 pub(super) struct ClusterShutdown {
     memory: Arc<LeaderMemory>,

@@ -7,7 +7,7 @@ use drover_proto::v1::command::Kind;
 use drover_state::{State, Topic, drain_steps};
 
 use super::{Clock, Reconciler};
-use crate::api::memory::leader_memory::LeaderMemory;
+use crate::leader::memory::LeaderMemory;
 
 pub(super) struct Drains(pub(super) Arc<LeaderMemory>);
 

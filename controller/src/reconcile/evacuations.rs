@@ -8,7 +8,7 @@ use drover_state::State;
 use drover_state::evacuation::Planner;
 
 use super::{Clock, Reconciler, starts};
-use crate::api::memory::leader_memory::LeaderMemory;
+use crate::leader::memory::LeaderMemory;
 
 pub(super) struct Evacuations {
     memory: Arc<LeaderMemory>,

@@ -9,7 +9,7 @@ use drover_state::State;
 use drover_state::levels::HOST_PROBLEMS;
 
 use super::{Clock, Reconciler, starts};
-use crate::api::memory::leader_memory::LeaderMemory;
+use crate::leader::memory::LeaderMemory;
 
 pub(super) struct HostProblems(pub(super) Arc<LeaderMemory>);
 

@@ -17,8 +17,8 @@ use drover_state::State;
 use drover_state::levels::SECOND_LINKS;
 
 use super::{Clock, Reconciler, starts};
-use crate::api::memory::leader_memory::LeaderMemory;
 use crate::consensus::Consensus;
+use crate::leader::memory::LeaderMemory;
 
 /// How long a link state must be stable before it is recorded. Machines detect a change several seconds apart, and a
 /// link that flaps must not fill the log.

@@ -10,8 +10,8 @@ use drover_state::State;
 use drover_state::levels::{NETWORKS, OWN_HOST_RESTARTS, SECOND_LINKS};
 
 use super::{Clock, Reconciler};
-use crate::api::memory::availability::has_vital_machine;
 use crate::consensus::{Consensus, Peer};
+use crate::leader::availability::has_vital_machine;
 
 pub(super) struct Members {
     consensus: Consensus,

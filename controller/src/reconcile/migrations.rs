@@ -37,8 +37,8 @@ use drover_state::preflight::post_copy_obstacle;
 use drover_state::{State, Topic};
 
 use super::{Clock, Reconciler};
-use crate::api::memory::leader_memory::LeaderMemory;
-use crate::api::memory::progress::PhaseTimes;
+use crate::leader::memory::LeaderMemory;
+use crate::leader::progress::PhaseTimes;
 
 /// How long a committed migration waits for its receipt: the target's agent may be restarting.
 const RECEIPT_TIMEOUT: Duration = Duration::from_secs(30);
@@ -436,7 +436,7 @@ mod tests {
 
     #[test]
     fn page_discards_may_exceed_the_deadline_while_making_progress() {
-        use crate::api::memory::progress::{ProgressTable, Side};
+        use crate::leader::progress::{ProgressTable, Side};
 
         let mut asked = migration(MigrationPhase::PreCopy);
         asked.post_copy_wanted = true;

@@ -1,4 +1,4 @@
-//! The background tasks (reconcilers), one per file; only the leader runs them.
+//! The background tasks (reconcilers), one per file or folder; only the leader runs them.
 //!
 //! ```text
 //!   topic changed, or period is over ──> plan(state, now) ──> commands ──> log
@@ -15,26 +15,21 @@ mod balance;
 mod clock;
 mod cluster_shutdown;
 pub mod drains;
-mod ended_runs;
 mod evacuations;
-pub mod failover;
+mod failover;
 mod host_problems;
 mod lease_changes;
-mod lease_watch;
-pub mod leases;
 pub mod levels;
 mod links;
 mod members;
 pub mod migrations;
 mod operations;
 mod overdue_starts;
-pub mod placement;
 mod pool_space;
 pub mod quarantine;
 mod recovery;
 pub mod restarts;
 pub mod shutdowns;
-mod silences;
 mod starts;
 mod trash;
 mod witnesses;
@@ -52,9 +47,9 @@ use tokio::task::{JoinSet, unconstrained};
 use tokio::time::{Interval, MissedTickBehavior, interval, sleep};
 use tracing::{debug, info};
 
-use crate::api::memory::leader_memory::LeaderMemory;
 use crate::api::reach;
 use crate::consensus::Consensus;
+use crate::leader::memory::LeaderMemory;
 use crate::threads::Threads;
 
 /// Backoff after a refused command, so that a task does not fill the log with refusals.
@@ -106,7 +101,7 @@ trait Reconciler: Send + 'static {
 pub fn spawn(consensus: &Consensus, memory: &Arc<LeaderMemory>) -> JoinSet<()> {
     let mut tasks = JoinSet::new();
     let links = Arc::new(WitnessLinks::new(consensus.credentials()));
-    let watch = lease_watch::LeaseWatch::new(consensus.clone(), memory.clone(), links.clone());
+    let watch = failover::lease_watch::LeaseWatch::new(consensus.clone(), memory.clone(), links.clone());
     start(&mut tasks, consensus, watch);
     let witnesses = witnesses::Witnesses::new(consensus.clone(), memory.clone(), links);
     start(&mut tasks, consensus, witnesses);
@@ -469,15 +464,5 @@ mod tests {
         }
         entries.send_replace(1);
         next_period(&mut period, &mut applied, true).await;
-    }
-
-    #[test]
-    fn lease_task_is_idle_until_a_lease_expires() {
-        let (state, mut now) = (tests_support::cluster(), tests_support::now());
-        let mut leases = leases::Leases::new(tests_support::memory());
-        leases.begin(1);
-        assert!(leases.plan(&state, now).is_empty() && leases.is_idle(&state));
-        now.instant = leases.next_due().unwrap();
-        assert!(!leases.plan(&state, now).is_empty() && !leases.is_idle(&state));
     }
 }

@@ -11,7 +11,7 @@ use drover_state::State;
 use drover_state::limits::OPERATION_WAIT_MS;
 
 use super::{Clock, Reconciler};
-use crate::api::memory::leader_memory::LeaderMemory;
+use crate::leader::memory::LeaderMemory;
 
 pub(super) struct Operations {
     memory: Arc<LeaderMemory>,

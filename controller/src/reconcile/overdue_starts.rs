@@ -22,7 +22,7 @@ use drover_state::start_queue::{fits_healthy_host, stalled_start_reason, start_o
 use drover_state::{State, awaits_first_report, epoch_of, host_of};
 
 use super::{Clock, Reconciler, starts};
-use crate::api::memory::leader_memory::LeaderMemory;
+use crate::leader::memory::LeaderMemory;
 
 /// The first start deadline as a multiple of the lease, which is set longer for slow hosts. Two minutes by default.
 const DEADLINE_LEASES: u32 = 24;
@@ -142,10 +142,17 @@ mod tests {
     use drover_proto::v1::{CreateVm, CreateVolume, PoolStatus, RaiseFeatureLevel, VmDisk, VmRef, Volume};
 
     use super::*;
-    use crate::reconcile::placement;
     use crate::reconcile::tests_support::{
         apply, cluster, cluster_with_ceph_pool, memory, now, seconds_until_command, vm_spec,
     };
+
+    fn place_on_host1() -> Kind {
+        Kind::PlaceVm(drover_proto::v1::PlaceVm {
+            vm: "a".into(),
+            host: "host1".into(),
+            expected_epoch: 0,
+        })
+    }
 
     /// The VM `a` is starting on host1, with a volume in the pool `ceph1`.
     fn starting_on_ceph() -> State {
@@ -170,7 +177,7 @@ mod tests {
                 spec: Some(spec),
                 start: true,
             }),
-            placement::command("a".into(), 0, Ok("host1".into())),
+            place_on_host1(),
         ] {
             apply(&mut state, kind);
         }
@@ -263,7 +270,7 @@ mod tests {
             apply(&mut state, Kind::RaiseFeatureLevel(RaiseFeatureLevel { level }));
             let spec = Some(vm_spec("a", 16));
             apply(&mut state, Kind::CreateVm(CreateVm { spec, start: true }));
-            apply(&mut state, placement::command("a".into(), 0, Ok("host1".into())));
+            apply(&mut state, place_on_host1());
             let mut task = OverdueStarts::new(memory());
             assert_eq!(seconds_until_command(&mut task, &state, 0..999), expected);
         }

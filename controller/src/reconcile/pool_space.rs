@@ -7,7 +7,7 @@ use drover_proto::v1::command::Kind;
 use drover_state::{State, pool_space_update};
 
 use super::{Clock, Reconciler};
-use crate::api::memory::leader_memory::LeaderMemory;
+use crate::leader::memory::LeaderMemory;
 
 pub(super) struct PoolSpace(pub(super) Arc<LeaderMemory>);
 

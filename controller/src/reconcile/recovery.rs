@@ -9,7 +9,7 @@ use drover_proto::v1::command::Kind;
 use drover_state::State;
 
 use super::{Clock, Reconciler};
-use crate::api::memory::leader_memory::LeaderMemory;
+use crate::leader::memory::LeaderMemory;
 
 /// How long to wait for hosts that joined after the backup and are missing from the state. Covers several of their retries.
 const UNKNOWN_HOSTS_WAIT: Duration = Duration::from_secs(15);

@@ -7,13 +7,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use drover_proto::v1::command::Kind;
-use drover_proto::v1::{GatherVolumes, Reason, Vm, VmState};
+use drover_proto::v1::{FailOverVm, GatherVolumes, PlaceVm, Reason, Vm, VmPending, VmState};
 use drover_state::limits::REASON_BYTES_MAX;
 use drover_state::start_queue::{self, Situation, Stalls};
 use drover_state::{State, Topic, epoch_of};
 
-use super::{COMMANDS_AT_ONCE_MAX, Clock, Reconciler, failover, placement};
-use crate::api::memory::leader_memory::LeaderMemory;
+use super::{COMMANDS_AT_ONCE_MAX, Clock, Reconciler};
+use crate::leader::memory::LeaderMemory;
 
 /// Lower bound on the time without a heartbeat after which a host gets no new VMs.
 const SILENT_MIN: Duration = Duration::from_secs(1);
@@ -88,11 +88,26 @@ fn name_of(vm: &Vm) -> String {
     vm.spec.as_ref().map(|spec| spec.name.clone()).unwrap_or_default()
 }
 
+/// The command that starts the VM on `host`, or that records why no host is available. A VM whose state is unknown was on
+/// a host that is down, and fails over.
 fn command(vm: &Vm, host: Result<String, Reason>) -> Kind {
-    let name = name_of(vm);
-    match vm.state() {
-        VmState::Unknown => failover::command(name, epoch_of(vm), host),
-        _ => placement::command(name, epoch_of(vm), host),
+    let (state, expected_epoch, vm) = (vm.state(), epoch_of(vm), name_of(vm));
+    match (state, host) {
+        (VmState::Unknown, host) => Kind::FailOverVm(FailOverVm {
+            vm,
+            expected_epoch,
+            reason: host.as_ref().err().cloned(),
+            host: host.unwrap_or_default(),
+        }),
+        (_, Ok(host)) => Kind::PlaceVm(PlaceVm {
+            vm,
+            host,
+            expected_epoch,
+        }),
+        (_, Err(reason)) => Kind::VmPending(VmPending {
+            vm,
+            reason: Some(reason),
+        }),
     }
 }
 
@@ -173,7 +188,11 @@ mod tests {
         let host = "host3".to_owned();
         assert_eq!(
             planned(&memory, now),
-            [placement::command("a".into(), 0, Ok(host))]
+            [Kind::PlaceVm(PlaceVm {
+                vm: "a".into(),
+                host,
+                expected_epoch: 0
+            })]
         );
         let later = Clock {
             instant: now.instant + Duration::from_secs(60),

@@ -16,7 +16,7 @@ use drover_proto::v1::{PoolStatus, TrimTrash};
 use drover_state::{State, trash_space};
 
 use super::{Clock, Reconciler};
-use crate::api::memory::leader_memory::LeaderMemory;
+use crate::leader::memory::LeaderMemory;
 
 /// The time after which all hosts have measured a pool again and reported the result: they measure every 5 s.
 const MEASUREMENT_TIME: Duration = Duration::from_secs(7);

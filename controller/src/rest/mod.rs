@@ -15,6 +15,7 @@
 //! | file | what |
 //! | --- | --- |
 //! | `port` | the API port: TLS and connections; `open_requests` detects idle connections |
+//! | `origin` | the client's address and protocol |
 //! | `proxied` | the limit of each client behind a proxy |
 //! | `observe` | the id, log, metrics and headers of each request |
 //! | `auth` | authentication |
@@ -58,6 +59,7 @@ mod observe;
 mod open_requests;
 mod openapi;
 mod operations;
+mod origin;
 mod pools;
 mod port;
 mod problems;
@@ -92,7 +94,8 @@ use tokio::sync::{Mutex, watch};
 use utoipa_axum::router::OpenApiRouter;
 
 use self::error::RestError;
-pub(crate) use self::port::{Peer, Port};
+use self::origin::Peer;
+pub(crate) use self::port::Port;
 use crate::api::{Api, Downloads};
 use crate::metrics::HttpMetrics;
 use crate::request_limits::{self, RequestLimits};

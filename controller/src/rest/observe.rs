@@ -17,6 +17,7 @@ use super::Rest;
 use super::error::RestError;
 use super::file_body::is_upload;
 use super::images::is_url_import;
+use super::origin::is_grpc;
 use super::redfish::is_redfish;
 use super::unread_body::run_discarding;
 use super::volume_export::is_export;
@@ -90,10 +91,6 @@ pub(super) async fn observe(State(rest): State<Rest>, request: Request, next: Ne
     }
     protect(headers, is_data, rest.hsts);
     response
-}
-
-pub(super) fn is_grpc(request: &Request) -> bool {
-    request.uri().path().starts_with("/drover.v1.")
 }
 
 /// The response timeout for `request`. `None` for gRPC, which has its own limits, and for imports and exports, which

@@ -1,6 +1,6 @@
 //! The port for browsers and for programs without a certificate: TLS, connections and their limits.
 
-use std::net::{IpAddr, SocketAddr};
+use std::net::SocketAddr;
 use std::pin::{Pin, pin};
 use std::sync::Arc;
 use std::time::Duration;
@@ -22,6 +22,7 @@ use tower::ServiceExt;
 
 use super::Rest;
 use super::open_requests::OpenRequests;
+use super::origin::Peer;
 use super::proxied::Proxied;
 use super::sso::Sso;
 use crate::api::{Api, Downloads};
@@ -44,10 +45,6 @@ const PROXY_PING_TIMEOUT: Duration = Duration::from_secs(3600);
 const HEAD_BYTES_MAX: usize = 32 << 10;
 /// Maximum concurrent requests on one connection; a browser opens some streams per page.
 const STREAMS_PER_CONNECTION_MAX: u32 = 128;
-
-/// The address of a request's client, also behind trusted proxies.
-#[derive(Clone, Copy, Debug)]
-pub(crate) struct Peer(pub(crate) IpAddr);
 
 /// The listening API port.
 pub(crate) struct Port {

@@ -11,7 +11,7 @@ use tonic::Status;
 
 use super::auth::address_of;
 use super::error::RestError;
-use super::observe::is_grpc;
+use super::origin::is_grpc;
 use crate::connection_limits::API_CONNECTIONS;
 
 /// Marks a request that a trusted proxy has sent.

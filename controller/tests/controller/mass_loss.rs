@@ -2,7 +2,7 @@
 
 use std::time::{Duration, Instant};
 
-use drover_controller::api::memory::leases::Leases;
+use drover_controller::leader::leases::Leases;
 use drover_proto::v1::command::Kind;
 use drover_proto::v1::{self, HostState};
 use drover_state::levels::GRACE_PERIODS;

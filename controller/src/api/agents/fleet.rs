@@ -37,8 +37,8 @@ use crate::api::auth::caller::{Caller, Service};
 use crate::api::calls::on_leader::Call;
 use crate::api::cluster::{authority, host_checks};
 use crate::api::guests::snapshots;
-use crate::api::memory::progress::Side;
 use crate::api::{Api, reach, wait_of};
+use crate::leader::progress::Side;
 
 type Answer<T> = Result<Response<T>, Status>;
 

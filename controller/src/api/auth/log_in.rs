@@ -11,13 +11,13 @@ use drover_state::access::{name_of_new_user, still_granted, subject_of};
 use drover_state::limits::ROLES_MAX;
 use tokio::sync::{Semaphore, SemaphorePermit};
 
-use super::attempts::Attempts;
 use super::caller::Caller;
 use super::passwords::{PENDING, is_hash_of, take_place};
 use super::tokens::propose;
 use crate::api::Api;
 use crate::api::calls::on_leader::Call;
 use crate::api::cluster::authority::ADMIN;
+use crate::leader::log_in_attempts::Attempts;
 
 /// Begins a login attempt. A request that is rejected because the hashing queue is full does not count as one.
 fn begin<'a>(

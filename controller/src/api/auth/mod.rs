@@ -16,10 +16,8 @@
 //! | `log_in` | log-ins |
 //! | `passwords` | hashes passwords |
 //! | `secrets` | makes the secrets of tokens |
-//! | `attempts` | limits guesses |
 
 pub(super) mod access;
-pub mod attempts;
 pub(super) mod caller;
 pub(super) mod join_tokens;
 pub(super) mod log_in;

@@ -100,12 +100,7 @@ impl<'a> Catalog<'a> {
         done: &mut Progress,
         mut batch_size: usize,
     ) -> Listing {
-        let wanted = match self
-            .api
-            .stores
-            .ask(stored, opening(stored, false), self.until)
-            .await
-        {
+        let wanted = match self.api.stores.ask(stored, opening(stored), self.until).await {
             Ok(result) => BTreeSet::from_iter(self.visible(result.uuids)),
             Err(fault) => return Listing::failed(fault),
         };

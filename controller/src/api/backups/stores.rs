@@ -61,10 +61,10 @@ pub(super) fn repository_of(stored: &StoredBackupStore, uuid: &str) -> Repositor
 }
 
 /// The work that checks the store's key, and lists the UUIDs of its VMs.
-pub(super) fn opening(stored: &StoredBackupStore, create: bool) -> Work {
+pub(super) fn opening(stored: &StoredBackupStore) -> Work {
     Work::OpenStore(WorkerOpenStore {
         key_check: Some(key_check(stored)),
-        create,
+        create: false,
     })
 }
 

@@ -79,7 +79,7 @@ async fn visit(api: &Shared, stored: StoredBackupStore) -> Visit {
 }
 
 async fn open_and_compare(api: &Shared, stored: &StoredBackupStore) -> Result<(), ApiError> {
-    let work = opening(stored, false);
+    let work = opening(stored);
     let opened = api
         .stores
         .run_raw(stored, work, Vec::new(), deadline())

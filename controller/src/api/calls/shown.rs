@@ -11,7 +11,7 @@ use prost::Message;
 
 use crate::api::Shared;
 use crate::api::auth::visible::Visible;
-use crate::api::memory::availability::{Gap, availability, name_of};
+use crate::leader::availability::{Gap, availability, name_of};
 
 /// Default and maximum number of events in one response.
 const EVENTS_DEFAULT: usize = 500;

@@ -24,9 +24,9 @@ use tonic::{Response, Status};
 use crate::api::calls::on_leader::Call;
 use crate::api::calls::shown::not_found;
 use crate::api::guests::console::{VmLocation, agent, agent_answer};
-use crate::api::memory::availability;
 use crate::consensus::log_time::wall_ms;
 use crate::host_facts::{check_unreachable, name_of};
+use crate::leader::availability;
 use crate::machine_ip::machine_ip;
 
 /// How long an agent may take for its checks or for a probe.

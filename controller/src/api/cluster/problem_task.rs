@@ -7,9 +7,9 @@ use drover_proto::v1::{Member, WitnessHealth};
 use drover_state::State;
 use tokio::time::{sleep, timeout};
 
-use crate::api::memory::availability::{availability, machine_of, name_of};
-use crate::api::memory::leader_memory::LeaderMemory;
 use crate::consensus::Consensus;
+use crate::leader::availability::{availability, machine_of, name_of};
+use crate::leader::memory::LeaderMemory;
 use crate::problems::{Controller, ProblemList, Sources, Tracker, ceph};
 
 /// Minimum time between two runs of the task.

@@ -9,8 +9,8 @@ use drover_state::terms::SET_SIZE_MAX;
 use drover_state::{State, drain_phase};
 
 use super::choice::{DOMAIN_KEYS, Machine, Rank, identity};
-use crate::api::memory::witnesses::Observations;
 use crate::consensus::Peer;
+use crate::leader::witnesses::Observations;
 use crate::machine_ip::machine_ip;
 
 /// The inputs to witness selection.

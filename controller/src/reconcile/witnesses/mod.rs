@@ -29,10 +29,10 @@ use tokio::time::timeout;
 use self::candidates::Situation;
 use self::selection::{Selection, Step};
 use self::terms::TermChanges;
-use super::lease_watch::relay_of;
+use super::failover::lease_watch::relay_of;
 use super::{Clock, Reconciler, starts};
-use crate::api::memory::leader_memory::LeaderMemory;
 use crate::consensus::{Consensus, Peer};
+use crate::leader::memory::LeaderMemory;
 
 /// In a steady state, witnesses are probed once per lease, but at least this often.
 const PROBE_INTERVAL_MAX: Duration = Duration::from_secs(5);

@@ -21,7 +21,7 @@ use prost::Message;
 
 use super::candidates::{Situation, all_machines, beside_controllers, named_hosts};
 use super::choice::{Machine, WITNESSES_MIN, are_enough, choose};
-use crate::api::memory::witnesses::{is_reached, up_with_keepers};
+use crate::leader::witnesses::{is_reached, up_with_keepers};
 
 /// How long a set stays in force without a reachable majority, or after the controllers that it mirrors have changed.
 const UNFIT_MAX: Duration = Duration::from_secs(60);

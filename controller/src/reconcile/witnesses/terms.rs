@@ -7,7 +7,7 @@ use drover_proto::v1::{ConfirmTerms, Host, OfferTerms, ReportedTerms};
 use drover_state::terms::{extension_ms, latest_number};
 
 use super::candidates::Situation;
-use crate::api::memory::witnesses::up_with_keepers;
+use crate::leader::witnesses::up_with_keepers;
 
 /// Minimum time between two plans, so that the updates of many hosts are batched into one log entry.
 const PLAN_INTERVAL_MIN: Duration = Duration::from_millis(200);
@@ -83,7 +83,7 @@ mod tests {
     use drover_state::State;
 
     use super::*;
-    use crate::api::memory::witnesses::Witnesses;
+    use crate::leader::witnesses::Witnesses;
     use crate::reconcile::tests_support::{apply, cluster_with_keepers};
 
     /// Test fixture: a leader with one host, which has its initial keeper terms.

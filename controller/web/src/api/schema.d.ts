@@ -2148,9 +2148,7 @@ export interface paths {
         head?: never;
         /**
          * Change a VM
-         * @description All changes are applied, or none. Until all controllers are upgraded, CPU profile, boot options, CD, kernel, initrd,
-         *     command line and cloud-init cannot be changed, and the rest is applied in up to three steps, of which `If-Match` guards
-         *     the first.
+         * @description All changes are applied, or none.
          */
         patch: operations["change_vm"];
         trace?: never;

@@ -9,8 +9,8 @@ use drover_state::State;
 use drover_state::levels::WITNESS_CHOICE;
 
 use super::*;
-use crate::api::memory::witnesses::Observations;
 use crate::consensus::Peer;
+use crate::leader::witnesses::Observations;
 use crate::reconcile::tests_support::{apply, cluster_with_keepers};
 
 struct Leader {

@@ -13,8 +13,8 @@
 //! The lease can be lengthened between these steps. So a heartbeat grants no longer lease than the state had before `note`,
 //! and the watcher reads its clock before the state.
 //!
-//! Keepers also extend leases. So a host with witnesses is only suspected at first, and still gets grants: `reconcile::silences`
-//! decides, and its proof counts only if no heartbeat was received since.
+//! Keepers also extend leases. So a host with witnesses is only suspected at first, and still gets grants:
+//! `reconcile::failover::witness_verdicts` decides, and its proof counts only if no heartbeat was received since.
 //!
 //! This module reads no clock; callers pass the time.
 

@@ -7,7 +7,7 @@ use drover_proto::v1::{
 use drover_state::levels::WITNESS_CHOICE;
 
 use super::*;
-use crate::reconcile::silences::Query;
+use crate::reconcile::failover::witness_verdicts::Query;
 use crate::reconcile::tests_support::{apply, cluster_with_witnesses, vm_spec};
 
 struct Leader {

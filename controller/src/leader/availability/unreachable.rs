@@ -7,8 +7,8 @@ use drover_proto::v1::{AvailabilityWarning, Host, HostState, UndecidedHost};
 use drover_state::{State, fails_over, occupies};
 
 use super::{count, listed, name_of, warning};
-use crate::api::memory::leader_memory::LeaderMemory;
 use crate::host_facts::Cause;
+use crate::leader::memory::LeaderMemory;
 
 /// The hosts whose witnesses are missing, and those that are down with VMs that do not fail over by themselves.
 pub(super) fn undecided(state: &State, memory: &LeaderMemory) -> Vec<UndecidedHost> {

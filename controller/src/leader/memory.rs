@@ -3,21 +3,21 @@
 use drover_proto::v1::SnapshotProgress;
 use drover_state::{ProgressSource, State};
 
+use super::finished_migrations::MigrationCounters;
 use super::forecasts::Forecasts;
 use super::freezes::Freezes;
 use super::host_links::HostLinks;
 use super::host_problems::HostProblems;
 use super::leases::Leases;
 use super::loads::Loads;
+use super::log_in_attempts::Attempts;
 use super::lost_leases::LostLeases;
 use super::progress::ProgressTable;
 use super::renewals::Renewals;
 use super::reported_folders::ReportedFolders;
 use super::snapshot_progress::SnapshotTable;
 use super::witnesses::Witnesses;
-use crate::api::auth::attempts::Attempts;
 use crate::ceph::CephMemory;
-use crate::metrics::finished::MigrationCounters;
 use crate::problems::ProblemBoard;
 
 /// The leader's memory; services, reconcilers and metrics share it.

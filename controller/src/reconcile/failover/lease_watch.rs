@@ -19,11 +19,11 @@ use tokio::task::{JoinError, JoinSet};
 use tokio::time::sleep;
 
 use super::leases::Leases;
-use super::silences::{QUERY_TIMEOUT, Query};
-use super::{Clock, Reconciler};
-use crate::api::memory::leader_memory::LeaderMemory;
+use super::witness_verdicts::{QUERY_TIMEOUT, Query};
 use crate::consensus::{Consensus, Peer};
+use crate::leader::memory::LeaderMemory;
 use crate::machine_ip::machine_ip;
+use crate::reconcile::{Clock, Reconciler};
 use crate::threads::Threads;
 
 /// How long a witness has to answer directly before the query is also relayed.
@@ -32,7 +32,7 @@ const RELAY_DELAY: Duration = Duration::from_millis(100);
 /// A witness query, its result and its completion time.
 type Answer = (Query, Result<QuerySilenceResponse, ApiError>, Instant);
 
-pub(super) struct LeaseWatch {
+pub(in crate::reconcile) struct LeaseWatch {
     consensus: Consensus,
     leases: Leases,
     links: Arc<WitnessLinks>,
@@ -41,7 +41,11 @@ pub(super) struct LeaseWatch {
 }
 
 impl LeaseWatch {
-    pub(super) fn new(consensus: Consensus, memory: Arc<LeaderMemory>, links: Arc<WitnessLinks>) -> Self {
+    pub(in crate::reconcile) fn new(
+        consensus: Consensus,
+        memory: Arc<LeaderMemory>,
+        links: Arc<WitnessLinks>,
+    ) -> Self {
         Self {
             consensus,
             leases: Leases::new(memory),
@@ -145,7 +149,7 @@ async fn ask(
 }
 
 /// The `Witness` service of the controller on the witness's machine, unless that is the witness itself.
-pub(super) fn relay_of(witness: &WitnessRef, controllers: &[Peer]) -> Option<WitnessRef> {
+pub(in crate::reconcile) fn relay_of(witness: &WitnessRef, controllers: &[Peer]) -> Option<WitnessRef> {
     let ips: Vec<_> = witness.addrs.iter().filter_map(|addr| machine_ip(addr)).collect();
     let controller = controllers
         .iter()

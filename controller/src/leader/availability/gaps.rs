@@ -11,8 +11,8 @@ use drover_witness::majority;
 
 use super::choice::port_remedy;
 use super::{listed, name_of, warning};
-use crate::api::memory::leader_memory::LeaderMemory;
-use crate::api::memory::witnesses::is_reached;
+use crate::leader::memory::LeaderMemory;
+use crate::leader::witnesses::is_reached;
 
 /// Maximum time since a host's last heartbeat for which its keeper report is still used.
 const REPORT_AGE_MAX: Duration = Duration::from_secs(5);

@@ -5,7 +5,7 @@
 //!           └─ a majority of each set has not heard of the run for the timeout ────> ExpireRuns
 //! ```
 //!
-//! A keeper extends only the runs that it has named in its call, so the proof in `silences` holds for each run alone.
+//! A keeper extends only the runs that it has named in its call, so the proof in `witness_verdicts` holds for each run alone.
 //!
 //! Queries begin as soon as a host is silent. It may be declared down without ever being unreachable, and a guest that has
 //! powered itself off must not fail over then.
@@ -22,7 +22,7 @@ use drover_state::levels::WITNESS_CHOICE;
 use drover_state::{State, epoch_of, occupies};
 use drover_witness::{majority, run_silence};
 
-use super::silences::{Premises, QUERY_TIMEOUT, Query, RESOLUTION, Suspect};
+use super::witness_verdicts::{Premises, QUERY_TIMEOUT, Query, RESOLUTION, Suspect};
 
 /// Minimum time between two queries about one host.
 const QUERY_INTERVAL: Duration = Duration::from_secs(1);

@@ -56,7 +56,7 @@ impl Default for MigrationCounters {
 }
 
 impl MigrationCounters {
-    pub(super) fn register(&self, registry: &mut Registry) {
+    pub(crate) fn register(&self, registry: &mut Registry) {
         registry.register(
             "migrations_finished",
             "Migrations that ended while this controller led, by result and by the code of what aborted them",

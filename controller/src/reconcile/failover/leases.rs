@@ -1,8 +1,8 @@
 //! Declares a host down if its lease and the drift margin have expired since the last heartbeat, and its witnesses have not
-//! heard it either: see `silences`. Otherwise records why the host is unreachable. `lease_watch` does the I/O.
+//! heard it either: see `witness_verdicts`. Otherwise records why the host is unreachable. `lease_watch` does the I/O.
 //!
 //! A new leader has received no heartbeats yet, so it waits a full lease and margin for every host. While a HostDown
-//! entry is being written, the host gets no grants: see `api::memory::leases`.
+//! entry is being written, the host gets no grants: see `leader::leases`.
 //!
 //! If most hosts fell silent together, a grace period begins before any of them is declared down. A new leader restarts
 //! the grace period on its monotonic clock.
@@ -24,11 +24,11 @@ use drover_proto::{ApiError, Code};
 use drover_state::State;
 use drover_state::levels::GRACE_PERIODS;
 
-use super::Clock;
 use super::ended_runs::EndedRuns;
-use super::silences::{Inquiry, Obstacle, Suspect};
-use crate::api::memory::leader_memory::LeaderMemory;
-use crate::api::memory::leases::long_silence;
+use super::witness_verdicts::{Inquiry, Obstacle, Suspect};
+use crate::leader::leases::long_silence;
+use crate::leader::memory::LeaderMemory;
+use crate::reconcile::Clock;
 
 /// Margin added to an expiry time, because a host counts as silent only strictly after its timeout.
 const AFTER_EXPIRY: Duration = Duration::from_millis(1);
@@ -328,7 +328,7 @@ mod tests {
     use drover_proto::v1::{EndLeaseChange, UpdateSettingsRequest};
 
     use super::*;
-    use crate::reconcile::tests_support::{apply, cluster, cluster_with_witnesses};
+    use crate::reconcile::tests_support::{apply, cluster, cluster_with_witnesses, memory, now};
 
     #[test]
     fn a_silent_host_is_declared_down_once_its_lease_and_margin_have_passed() {
@@ -479,5 +479,15 @@ mod tests {
         assert_eq!(state.host_timeout_ms(), 2_500);
         let is_suspected = |ms| after_silence(&state, ms).0.inquiry.is_suspected("host1");
         assert_eq!([is_suspected(5_500), is_suspected(5_501)], [false, true]);
+    }
+
+    #[test]
+    fn lease_task_is_idle_until_a_lease_expires() {
+        let (state, mut now) = (cluster(), now());
+        let mut leases = Leases::new(memory());
+        leases.begin(1);
+        assert!(leases.plan(&state, now).is_empty() && leases.is_idle(&state));
+        now.instant = leases.next_due().unwrap();
+        assert!(!leases.plan(&state, now).is_empty() && !leases.is_idle(&state));
     }
 }

@@ -28,7 +28,7 @@ pub(crate) use self::gaps::Gap;
 use self::gaps::LEASE_TOO_SHORT;
 use self::machines::Machines;
 use self::quorums::{FAILOVER_AT_RISK, FAILOVER_IMPOSSIBLE, Quorums};
-use super::leader_memory::LeaderMemory;
+use super::memory::LeaderMemory;
 use super::witnesses::{WitnessStatus, is_reached};
 use crate::consensus::Peer;
 pub(crate) use crate::host_facts::name_of;
