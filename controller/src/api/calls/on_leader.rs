@@ -41,7 +41,7 @@ use tonic::{Code as GrpcCode, Extensions, Request, Response, Status};
 use super::side_effects::Collector;
 use crate::api::Shared;
 use crate::api::auth::caller::{Caller, Service};
-use crate::api::storage::trash;
+use crate::api::storage::trash_warning::shortage_warning;
 use crate::consensus::Peer;
 use crate::request_id;
 
@@ -105,7 +105,7 @@ impl Call {
     /// Keeps the side effects of a command for this call's response.
     pub(super) fn collect(&self, response: &CommandResponse) {
         self.add_side_effects(&response.side_effects);
-        self.add_side_effects(trash::shortage_warning(&self.api, response).as_slice());
+        self.add_side_effects(shortage_warning(&self.api, response).as_slice());
     }
 
     /// Adds effects to the response of a user's change, if it succeeds.
