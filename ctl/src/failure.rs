@@ -169,27 +169,7 @@ impl fmt::Display for CliError {
 pub fn exit_for(code: Code) -> Exit {
     match code {
         Code::InvalidArgument | Code::RequestIdReused => Exit::Usage,
-        Code::VmNotFound
-        | Code::HostNotFound
-        | Code::ControllerNotFound
-        | Code::ImageNotFound
-        | Code::VolumeNotFound
-        | Code::PoolNotFound
-        | Code::CephDiskNotFound
-        | Code::NetworkNotFound
-        | Code::FirewallPolicyNotFound
-        | Code::SnapshotNotFound
-        | Code::BackupNotFound
-        | Code::NicNotFound
-        | Code::MigrationNotFound
-        | Code::OperationNotFound
-        | Code::UserNotFound
-        | Code::PublicationNotFound
-        | Code::QuotaNotFound
-        | Code::NotifyTargetNotFound
-        | Code::SilenceNotFound
-        | Code::TrashEntryNotFound
-        | Code::TokenNotFound => Exit::NotFound,
+        _ if code.grpc() == tonic::Code::NotFound => Exit::NotFound,
         Code::VmExists
         | Code::UserExists
         | Code::BackupNameTaken

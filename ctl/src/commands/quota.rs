@@ -2,8 +2,8 @@
 
 use clap::{ArgGroup, Args, Subcommand};
 use drover_proto::{rpc, v1};
-use drover_views::QuotaView;
 use drover_views::requests::QuotaChange;
+use drover_views::{QuotaView, units};
 
 use super::Session;
 use crate::failure::Result;
@@ -93,5 +93,31 @@ pub async fn run(session: &Session, command: QuotaCommand) -> Result<()> {
             let view = QuotaView::from(client.ask::<rpc::DeleteQuota>(request).await?);
             out.done(&view, &format!("quota of {} deleted", view.label))
         }
+    }
+}
+
+impl Tabular for QuotaView {
+    const HEAD: &'static [&'static str] = &["LABEL", "VCPUS", "MEMORY", "STORAGE"];
+
+    fn id(&self) -> &str {
+        &self.label
+    }
+
+    fn row(&self) -> Vec<String> {
+        let size = |mib: u64| units::bytes(mib.saturating_mul(1 << 20));
+        vec![
+            self.label.clone(),
+            usage(self.used_vcpus, self.vcpus, |count| count.to_string()),
+            usage(self.used_memory_mib, self.memory_mib, size),
+            usage(self.used_storage_mib, self.storage_mib, size),
+        ]
+    }
+}
+
+/// `3 of 8`
+fn usage(used: u64, limit: Option<u64>, shown: impl Fn(u64) -> String) -> String {
+    match limit {
+        Some(limit) => format!("{} of {}", shown(used), shown(limit)),
+        None => format!("{} (no limit)", shown(used)),
     }
 }

@@ -18,8 +18,6 @@ mod notify;
 mod operation;
 mod placement;
 pub mod problem;
-pub mod publication;
-mod quota;
 mod snapshot;
 mod trash;
 mod upgrade;

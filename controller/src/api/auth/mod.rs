@@ -10,8 +10,6 @@
 //! | `redact_text` | redacts messages that were stored without arguments |
 //! | `users` | users |
 //! | `tokens` | tokens |
-//! | `quotas` | quotas of teams |
-//! | `publications` | what is published to teams |
 //! | `join_tokens` | tokens for new machines |
 //! | `log_in` | log-ins |
 //! | `passwords` | hashes passwords |
@@ -22,8 +20,6 @@ pub(super) mod caller;
 pub(super) mod join_tokens;
 pub(super) mod log_in;
 pub(super) mod passwords;
-pub(super) mod publications;
-pub(super) mod quotas;
 mod redact;
 mod redact_text;
 mod render;

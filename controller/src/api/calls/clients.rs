@@ -18,7 +18,7 @@ use super::requests::{Answer, Incoming, Reply};
 use super::shown::{cluster, known_migration};
 use crate::api::Api;
 use crate::api::auth::caller::{Caller, Service};
-use crate::api::auth::{join_tokens, log_in, passwords, publications, quotas, secrets, tokens, users};
+use crate::api::auth::{join_tokens, log_in, passwords, secrets, tokens, users};
 use crate::api::backups;
 use crate::api::backups::stores::STORE_TIME;
 use crate::api::ceph;
@@ -179,8 +179,13 @@ handlers! {
     });
     CreateUser => slow(passwords::TIMEOUT).call(users::create);
     ChangeUser => slow(passwords::TIMEOUT).call(users::change);
-    ListQuotas => read_by(quotas::list);
-    ListPublications => read_by(publications::list);
+    ListQuotas => read_by(|api, _, reader| {
+        let sees = |label: &String| reader.permissions.may(v1::Role::Viewer, Some(std::slice::from_ref(label)));
+        Ok(v1::ListQuotasResponse { quotas: api.consensus.read(|state| state.quotas_with_usage(sees)) })
+    });
+    ListPublications => read_by(|api, _, reader| {
+        Ok(api.consensus.read(|state| drover_state::access::list_publications(state, &reader.permissions)))
+    });
     ListTokens => read_by(tokens::list);
     CreateToken => prepare(|_, asked| secrets::ensure(&mut asked.secret)).call(tokens::create);
     RevokeToken => call(tokens::revoke);
