@@ -16,7 +16,8 @@ pub const STREAMS_MAX: u32 = 32;
 pub const TOKEN_BYTES: usize = 32;
 
 /// Optional features within a protocol version, one bit each. The source offers features, and the target accepts those
-/// that it supports. Only accepted features are used. A peer that lacks one of [`feature::REQUIRED`] is refused.
+/// that it supports. Only accepted features are used. A peer that lacks one of [`feature::REQUIRED`] is refused,
+/// except in a local hand-over.
 pub mod feature {
     /// A page may be sent for the first time after round 1. The target checks for completeness at the end.
     pub const LATE_PAGES: u32 = 1;
@@ -130,6 +131,7 @@ pub struct Negotiated {
 pub fn check(hello: &Hello, expected: &Expected) -> Result<Negotiated, ApiError> {
     let version = negotiate(expected.versions.clone(), hello.version_min..=hello.version_max)?;
     check_required(
+        hello,
         hello.features,
         "source",
         "stop and start the VM, so that it gets the installed VMM",
@@ -302,6 +304,7 @@ pub fn check_ack(ack: &HelloAck, hello: &Hello) -> Result<Negotiated, ApiError> 
         )));
     }
     check_required(
+        hello,
         ack.features,
         "target",
         "upgrade its host, or choose another target",
@@ -315,8 +318,9 @@ pub fn check_ack(ack: &HelloAck, hello: &Hello) -> Result<Negotiated, ApiError> 
     })
 }
 
-fn check_required(features: u32, peer: &str, remedy: &str) -> Result<(), ApiError> {
-    if features & feature::REQUIRED == feature::REQUIRED {
+/// A local hand-over sends no pages, and negotiates no features.
+fn check_required(hello: &Hello, features: u32, peer: &str, remedy: &str) -> Result<(), ApiError> {
+    if hello.local || features & feature::REQUIRED == feature::REQUIRED {
         return Ok(());
     }
     let message = format!("the {peer}'s VMM is too old, expected version 0.3.0 or newer: {remedy}");

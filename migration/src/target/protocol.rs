@@ -604,10 +604,15 @@ impl TargetProtocol {
             self.state = State::RegisteringMissing;
             return Ok(vec![Action::RegisterMissing(missing.clone())]);
         }
+        let ack = Action::Send(Message::RoundAck(RoundAck { round: end.round }));
         if end.last {
             self.state = State::AwaitingDevices;
-            self.times.last_pages_written(now, true);
-            return Ok(vec![Action::PausePoint("target.after_last_pages")]);
+            // The source of a local hand-over waits for the acknowledgement.
+            let is_early = self.has_feature(feature::EARLY_STATE);
+            self.times.last_pages_written(now, is_early);
+            let mut actions = Vec::from_iter((!is_early).then_some(ack));
+            actions.push(Action::PausePoint("target.after_last_pages"));
+            return Ok(actions);
         }
         self.times.acknowledged(now);
         self.round += 1;
@@ -616,7 +621,7 @@ impl TargetProtocol {
         // The point precedes the acknowledgement, after which the source could pause and send its state unanswered.
         Ok(vec![
             Action::PausePoint("target.round_end"),
-            Action::Send(Message::RoundAck(RoundAck { round: end.round })),
+            ack,
             self.report(now, MigrationPhase::PreCopy),
         ])
     }

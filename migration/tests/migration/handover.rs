@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use drover_migration::codec::{self, Frame, Hello, Message};
 use drover_migration::convergence::{Costs, Intent};
-use drover_migration::handshake::{Expected, TOKEN_BYTES, VERSIONS, feature, regions};
+use drover_migration::handshake::{Expected, TOKEN_BYTES, VERSIONS, regions};
 use drover_migration::source::{self, Outcome};
 use drover_migration::target;
 use drover_proto::{ApiError, Code};
@@ -118,7 +118,6 @@ impl World {
             cpu_profile: "baseline".into(),
             cpu_vendor: "GenuineIntel".into(),
             local: true,
-            features: feature::REQUIRED,
             ..Hello::default()
         };
         let expected = Expected {

@@ -16,7 +16,7 @@ const PADDING_FRAMES_MAX: u64 = 128;
 impl SourceProtocol {
     /// Whether the state follows this round without waiting for its acknowledgement.
     pub(super) fn sends_state_early(&self) -> bool {
-        self.has_paused() && !self.post_copy
+        self.has_paused() && !self.post_copy && !self.config.hello.local
     }
 
     /// On a high-latency link, returns padding of the state's size for the end of each round before the pause. TCP
