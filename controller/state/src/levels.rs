@@ -289,6 +289,9 @@ pub const SAVED_VOLUME_OWNERS: u32 = 4;
 /// Templates, disk images and networks can be published to teams.
 pub const PUBLICATIONS: u32 = 4;
 
+/// The disks of a snapshot can be restored without its memory, and the errors of a restore advise that.
+pub const DISK_RESTORES: u32 = 5;
+
 /// Teams need a publication for kernels, initrds and ISO images too. Reaching this level publishes those that they use.
 pub const PUBLISHED_IMAGES: u32 = 5;
 

@@ -63,9 +63,9 @@ impl Tx<'_> {
                 && since_ms >= host.changed_ms
         };
         let remedy = if self.state.host(name).is_some_and(|host| !is_awaited(host)) {
-            match data_on(self.state, name).is_empty() {
-                false => format!("host remove {name} --keep-record"),
-                true => format!("host remove {name}"),
+            match self.state.feature_level >= HOST_DATA && !data_on(self.state, name).is_empty() {
+                true => format!("host remove {name} --keep-record"),
+                false => format!("host remove {name}"),
             }
         } else if as_controller
             && self

@@ -265,7 +265,7 @@ impl Tx<'_> {
         })
         .map_err(|fault| match snapshot.disks_only {
             true => fault,
-            false => ApiError::typed(fault.code, &with_disks_only_advice(fault.to_reason())),
+            false => ApiError::typed(fault.code, &with_disks_only_advice(self.state, fault.to_reason())),
         })
         .map_err(field)
     }

@@ -93,7 +93,9 @@ impl Action for Restore {
         }
         let waits_for_host = clone_request(operation).is_none_or(|request| request.waits_for_host);
         match vm.state() {
-            VmState::Failed if clone_request(operation).is_none() => failed(advised_reason(vm).as_ref()),
+            VmState::Failed if clone_request(operation).is_none() => {
+                failed(advised_reason(state, vm).as_ref())
+            }
             VmState::Failed => failed(vm.reason.as_ref()),
             VmState::Pending if !waits_for_host && has_reason(vm, Code::NoHostFits) => {
                 failed(vm.reason.as_ref())
@@ -132,7 +134,7 @@ impl Action for Restore {
                 Work::without_host(message, &[pool])
             }
             _ => Work {
-                waits_for: advised_reason(vm),
+                waits_for: advised_reason(state, vm),
                 ..Work::default()
             },
         }
@@ -200,8 +202,8 @@ fn failed_after_commit(state: &State, vm: &Vm) -> Status {
     }
 }
 
-fn advised_reason(vm: &Vm) -> Option<Reason> {
-    vm.reason.clone().map(with_disks_only_advice)
+fn advised_reason(state: &State, vm: &Vm) -> Option<Reason> {
+    (vm.reason.clone()).map(|why| with_disks_only_advice(state, why))
 }
 
 /// Whether the VM would wait forever, because the move of its snapshot has failed.
