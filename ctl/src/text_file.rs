@@ -11,6 +11,9 @@ use crate::failure::{CliError, Result};
 /// Keys, credentials, address lists and a few certificates are far smaller.
 const BYTES_MAX: u64 = 1 << 20;
 
+/// The first bytes of a gzip file, which is not text.
+pub const GZIP_MAGIC: [u8; 2] = [0x1f, 0x8b];
+
 /// Reads the file as text.
 pub fn read(path: &Path) -> Result<String> {
     decode(path.display(), &read_bytes(path)?)

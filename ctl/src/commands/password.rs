@@ -52,10 +52,16 @@ fn prompt(text: &str) -> Result<String> {
     line
 }
 
-/// Reads no further than the end of the line, so that a terminal needs only Enter.
+/// Reads no further than the end of the line, so that a terminal needs only Enter. A redirected file is read whole, because
+/// its line ends may take two bytes.
 fn read_line() -> Result<String> {
     let mut line = Vec::new();
-    let read = io::stdin().lock().take(BYTES_MAX).read_until(b'\n', &mut line);
+    let is_file = std::fs::metadata("/dev/stdin").is_ok_and(|about| about.is_file());
+    let mut input = io::stdin().lock().take(BYTES_MAX);
+    let read = match is_file {
+        true => input.read_to_end(&mut line),
+        false => input.read_until(b'\n', &mut line),
+    };
     read.map_err(|error| CliError::io("standard input", &error))?;
     text_file::decode("standard input", &line).map(|text| first_line(&text))
 }

@@ -43,9 +43,9 @@ pub(super) fn read_untrusted(path: &Path, bytes_max: u64) -> Option<String> {
     if !about.is_file() || about.len() > bytes_max {
         return None;
     }
-    let mut text = String::new();
-    file.take(bytes_max).read_to_string(&mut text).ok()?;
-    Some(text)
+    let mut bytes = Vec::new();
+    file.take(bytes_max).read_to_end(&mut bytes).ok()?;
+    Some(drover_text::decode_lossy(&bytes).into_owned())
 }
 
 /// The addresses in a file of the agent. A false address learns nothing, because only controllers pass the TLS handshake.

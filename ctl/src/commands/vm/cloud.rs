@@ -10,7 +10,7 @@ use drover_views::requests::{CloudInitChange, NewCloudInit};
 
 use crate::commands::Session;
 use crate::failure::{CliError, Exit, Result};
-use crate::text_file;
+use crate::text_file::{self, GZIP_MAGIC};
 
 /// More of a file than any cluster takes is not read.
 const FILE_BYTES_MAX: u64 = 64 << 10;
@@ -104,6 +104,9 @@ pub fn read(args: &CloudArgs) -> Result<Option<NewCloudInit>> {
     };
     if let Some(path) = user_data {
         cloud.user_data = bytes(path)?;
+        if !cloud.user_data.starts_with(&GZIP_MAGIC) {
+            cloud.user_data = text_file::decode(path.display(), &cloud.user_data)?.into_bytes();
+        }
         if cloud.user_data.is_empty() {
             return Err(is_empty(path));
         }

@@ -15,8 +15,8 @@ use flate2::bufread::MultiGzDecoder;
 use crate::bar::Bar;
 use crate::failure::{CliError, Exit, Result};
 use crate::output::Output;
+use crate::text_file::GZIP_MAGIC;
 
-const GZIP_MAGIC: [u8; 2] = [0x1f, 0x8b];
 /// Bytes that are unpacked at a time. A block of zeros takes no space.
 const BLOCK_BYTES: usize = 1 << 20;
 /// The folder for the copy without `TMPDIR`. Unlike `/tmp`, it is not in memory.
