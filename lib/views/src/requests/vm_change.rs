@@ -1,4 +1,4 @@
-//! The request that changes a VM, and its replacement for controllers that do not know `UpdateVm`.
+//! The request that changes a VM.
 
 use drover_proto::{ApiError, v1};
 use serde::{Deserialize, Deserializer};

@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
-use drover_proto::ApiError;
 use drover_proto::v1::ReportVmRequest;
+use drover_proto::{ApiError, Code};
 use tokio::time::sleep;
 
 use super::reporting::report_vm;
@@ -25,7 +25,11 @@ pub(crate) async fn report_crash(context: &Context, vmm: &VmmHandle) -> Result<(
         crash,
         ..ReportVmRequest::default()
     };
-    report_vm(context, request).await
+    match report_vm(context, request).await {
+        // No retry would be accepted, and the end of the run must still be reported.
+        Err(fault) if fault.code == Code::InvalidArgument => Ok(()),
+        outcome => outcome,
+    }
 }
 
 /// Reports each crash at once, because a crash may not end the run and can recur after a guest reboot. Never returns.
