@@ -93,7 +93,7 @@ impl Levels {
 }
 
 /// The level that this member supports. Tests can lower it.
-fn own_level() -> u32 {
+pub(super) fn own_level() -> u32 {
     let limit = drover_failpoints::resource_limit("FEATURE_LEVEL").and_then(|limit| limit.try_into().ok());
     FEATURE_LEVEL.min(limit.unwrap_or(u32::MAX))
 }

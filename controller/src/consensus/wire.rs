@@ -185,7 +185,7 @@ pub(crate) fn append_response_to_proto(answer: &AppendEntriesResponse<u64>) -> v
         kind: kind.into(),
         matched,
         vote,
-        feature_level: FEATURE_LEVEL,
+        feature_level: levels::own_level(),
         ..Default::default()
     }
 }
