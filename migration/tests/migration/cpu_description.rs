@@ -84,7 +84,7 @@ fn an_upgrade_whose_description_or_changed_blocks_are_refused_reports_that_the_v
         let (stream, mut target) = UnixStream::pair().unwrap();
         let ack = Message::HelloAck(HelloAck {
             version: 2,
-            features: features | feature::REQUIRED,
+            features,
             ..HelloAck::default()
         });
         let refusal = Message::Refusal(Refusal::from(&ApiError::new(Code::BadState, "refused")));

@@ -32,9 +32,12 @@ impl World {
     ) -> String {
         self.run(15);
         let (record, osd) = (self.record().clone(), self.daemon("osd.3").unwrap().clone());
-        let reading = self
-            .planner
-            .poll_reading(&self.state, &record, destroy_question(&[&osd]), self.now);
+        let (question, since) = (destroy_question(&[&osd]), self.now);
+        // The first poll requests the observation.
+        self.planner
+            .poll_reading(&self.state, &record, question.clone(), since);
+        self.run(1);
+        let reading = self.planner.poll_reading(&self.state, &record, question, since);
         let fault = check(&record, reading.unwrap().unwrap(), &osd).err();
         fault.map(|fault| fault.message).unwrap_or_default()
     }

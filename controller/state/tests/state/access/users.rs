@@ -407,7 +407,10 @@ fn audit_log_records_each_user_request_once() {
             action: "StartVm".into(),
             subject: "vm/vm9".into(),
             request_id: "r1".into(),
-            error: refused.error.clone(),
+            error: (refused.error.clone()).map(|why| drover_proto::v1::Reason {
+                details: Vec::new(),
+                ..why
+            }),
         }
     );
     assert_eq!(newest.error.unwrap().code, "vm_not_found");
