@@ -1950,7 +1950,7 @@ export interface paths {
         /**
          * Restore a snapshot, in place or as a new VM
          * @description With a snapshot of memory the VM starts. With `disks_only`, or a snapshot of only disks, it stays stopped, and a new VM
-         *     gets new addresses. A restore that fails changes no disk, and deletes its new VM.
+         *     gets new addresses. A restore that fails before the VM has started changes no disk, and deletes its new VM.
          */
         post: operations["restore_snapshot"];
         delete?: never;
