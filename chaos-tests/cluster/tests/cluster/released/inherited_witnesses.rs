@@ -64,7 +64,14 @@ fn upgrade_stopped(cluster: &mut Cluster, controllers: usize) {
     (0..controllers).for_each(|index| cluster.start_controller(index));
     cluster.start_agents();
     await_newest_level(&cluster.client);
-    cluster.await_witnesses();
+    for host in 0..HOSTS {
+        await_within(wait_timeout(), "the new keeper's terms", || {
+            let status = cluster
+                .keeper_status(host)
+                .map_err(|error| format!("{error:#}"))?;
+            status.terms.ok_or_else(|| "it has none".to_owned())
+        });
+    }
 }
 
 fn await_default_witnesses(cluster: &Cluster) {
