@@ -431,13 +431,13 @@ pub const SUITES: &[Suite] = &[
     Suite {
         name: "upgrade",
         tier: Tier::Rotating,
-        minutes: 7,
+        minutes: 5,
         content: Content::Tests(&[UPGRADE]),
     },
     Suite {
         name: "packages",
         tier: Tier::Rotating,
-        minutes: 5,
+        minutes: 7,
         content: Content::Tests(&[
             cluster!("installed::", Guest),
             cluster!("package_upgrade::", Guest).timeout_minutes(16),
