@@ -60,7 +60,8 @@ impl Cluster {
             .ok_or_else(|| "the status has no availability".to_owned())
     }
 
-    fn keeper_status(&self, index: usize) -> Result<KeeperStatus> {
+    /// The status of a host's keeper.
+    pub fn keeper_status(&self, index: usize) -> Result<KeeperStatus> {
         let socket = self.data_dir(index).join("keeper/socket");
         let endpoint = Endpoint::from_shared(format!("unix://{}", socket.display()))?;
         self.runtime.block_on(async {
