@@ -175,8 +175,13 @@ impl Observer {
             self.requested.truncate(REQUESTED_MAX);
         }
         self.is_requested |= self.round.is_none_or(|(began, _)| began < since);
-        self.disks_read_at = None;
+        self.request_disks();
         false
+    }
+
+    /// Makes the next observation read each disk's usage.
+    pub(super) fn request_disks(&mut self) {
+        self.disks_read_at = None;
     }
 
     /// Whether an observation should begin. Without an `interval`, only events and failures lead to one.

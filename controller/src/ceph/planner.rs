@@ -113,6 +113,11 @@ impl Planner {
         {
             return None;
         }
+        // The trash would give up more entries than needed if the disks' usage were outdated.
+        let last = watch.observer.last(record);
+        if last.is_some_and(|reading| record.osds().any(|osd| awaits_room(record, reading, osd))) {
+            watch.observer.request_disks();
+        }
         let mut questions = self.gate.questions(record);
         questions.extend(removal::questions(record));
         Some(watch.observer.begin_observation(state, record, questions, now))

@@ -113,7 +113,7 @@ fn the_trash_yields_to_a_removal_that_waits_until_the_room_is_there() {
     for osd in &mut world.map.osds {
         osd.used_bytes = 70 * MIB;
     }
-    world.run(15);
+    world.run(3);
     assert!(!world.osd(3).is_in && wanted_bytes(&world) == 0);
 }
 
