@@ -11,7 +11,7 @@
 //! ```
 //!
 //! Each device has a worker thread that pops chains, lets the device serve them, and returns them; if requests are
-//! slow, further threads serve others at the same time. They work only while the VM may run (see [`super::gate`]). If
+//! slow, further threads serve others at the same time. They work only while the VM may run (see `run::gate`). If
 //! a driver violates the protocol, its device sets `DEVICE_NEEDS_RESET` and stops until it is reset; nothing else is
 //! affected.
 
