@@ -437,12 +437,17 @@ pub const SUITES: &[Suite] = &[
     Suite {
         name: "packages",
         tier: Tier::Rotating,
-        minutes: 7,
+        minutes: 4,
         content: Content::Tests(&[
             cluster!("installed::", Guest),
-            cluster!("package_upgrade::", Guest).timeout_minutes(16),
             cluster!("quickstart::", Guest).timeout_minutes(16),
         ]),
+    },
+    Suite {
+        name: "packages-upgrade",
+        tier: Tier::Rotating,
+        minutes: 3,
+        content: Content::Tests(&[cluster!("package_upgrade::", Guest).timeout_minutes(16)]),
     },
     Suite {
         name: "runbooks",
