@@ -431,23 +431,18 @@ pub const SUITES: &[Suite] = &[
     Suite {
         name: "upgrade",
         tier: Tier::Rotating,
-        minutes: 5,
+        minutes: 4,
         content: Content::Tests(&[UPGRADE]),
     },
     Suite {
         name: "packages",
         tier: Tier::Rotating,
-        minutes: 4,
+        minutes: 7,
         content: Content::Tests(&[
             cluster!("installed::", Guest),
+            cluster!("package_upgrade::", Guest).timeout_minutes(16),
             cluster!("quickstart::", Guest).timeout_minutes(16),
         ]),
-    },
-    Suite {
-        name: "packages-upgrade",
-        tier: Tier::Rotating,
-        minutes: 3,
-        content: Content::Tests(&[cluster!("package_upgrade::", Guest).timeout_minutes(16)]),
     },
     Suite {
         name: "runbooks",
