@@ -170,6 +170,14 @@ fn the_trash_gives_its_space_to_a_guest_and_says_so() {
     let mut files = fs::read_dir(pool.0.join("old")).expect("its folder").flatten();
     let data = files.find(|file| file.path().extension().is_some_and(|end| end == "raw"));
     fs::write(data.expect("its file").path(), vec![1; 3_400 << 10]).expect("it fits");
+    // The trash would take a later measurement for a pool that fills fast, and yield before the guest has written.
+    await_some("the pool to be measured", || {
+        let hosts = cluster.client.hosts().map_err(|fault| fault.to_string())?;
+        let mut reports = hosts.iter().flat_map(|host| &host.pools);
+        let is_measured =
+            reports.any(|report| report.name == POOL && (1..1 << 20).contains(&report.free_bytes));
+        is_measured.then_some(()).ok_or_else(|| format!("{hosts:?}"))
+    });
     ctl("volume delete old");
     let before = cluster.client.last_event().expect("there are events");
     assert_eq!(ctl("trash list -q"), "first@1\nold@2\n");
