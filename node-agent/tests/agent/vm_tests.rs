@@ -399,6 +399,6 @@ pub async fn vmm_that_ignores_destroy_is_killed_even_after_an_agent_restart() {
     let _agent = world.agent().await;
     world.fleet.until_vm(VmState::Stopped, 1).await;
     until_ended(&info).await;
-    let killed = world.fleet.calls().iter().find_map(kill_report);
-    assert_eq!(killed, None, "controllers below level 3 do not know that report");
+    let killed = world.fleet.until("a report of the kill", kill_report).await;
+    assert_eq!(killed, ("vm1".to_owned(), 1));
 }
