@@ -280,6 +280,8 @@ fn the_quick_start_opens_an_ssh_session_that_survives_a_migration() {
         assert!(Instant::now() < deadline, "the image has no digest");
         std::thread::sleep(LOOK_INTERVAL);
     }
+    // The emulated machine reaches this one's loopback at 10.0.2.2, which is a private address.
+    dev.done("network set nat0 --reachable 10.0.2.2");
     typed(on_page("ctl volume create")[0], "");
     typed(on_page("ssh-add")[0], "");
     let faster = "--timeout 20m --cmdline 'quiet cryptomgr.notests mitigations=off'";
@@ -287,7 +289,6 @@ fn the_quick_start_opens_an_ssh_session_that_survives_a_migration() {
     await_console(&dev, "linux", "END SSH HOST KEY KEYS", || {});
     let before = dev.done("vm show linux");
 
-    // The emulated machine reaches this one's loopback at 10.0.2.2.
     let outside = TcpListener::bind("127.0.0.1:0").unwrap();
     let port = outside.local_addr().unwrap().port();
     let in_guest = format!(
