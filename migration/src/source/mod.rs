@@ -127,10 +127,6 @@ pub fn run<S: Stream>(
     }
     let origin = Instant::now();
     let stream_stats = AllStreamStats::new(control, origin);
-    let stream = match FramedStream::new(stream, params.idle_timeout, &stream_stats) {
-        Ok(stream) => stream,
-        Err(fault) => return Outcome::FailedRunning(fault),
-    };
     let regions = RegionEnds::new(&layout);
     let rate_limiter = control.rate_limiter(config.intent.bandwidth);
     let pool = SenderPool::new(
@@ -141,6 +137,10 @@ pub fn run<S: Stream>(
         &stream_stats,
         Encoder::uncompressed(origin),
     );
+    let stream = match FramedStream::new(stream, params.idle_timeout, &pool) {
+        Ok(stream) => stream,
+        Err(fault) => return Outcome::FailedRunning(fault),
+    };
     let unsent = Mutex::default();
     let outcome = thread::scope(|scope| {
         let mut driver = Driver {

@@ -28,7 +28,7 @@ use crate::codec::{Message, StreamEnd};
 use crate::control::Control;
 use crate::pages::RegionEnds;
 use crate::rate_limiter::RateLimiter;
-use crate::transport::{POLL_INTERVAL, Stream, StreamError};
+use crate::transport::{IoMonitor, POLL_INTERVAL, Stream, StreamError};
 use crate::vm::SourceVm;
 
 /// Interval of progress reports while the engine waits for all streams.
@@ -331,6 +331,22 @@ impl<'a> SenderPool<'a> {
             queue = waited.unwrap_or_else(PoisonError::into_inner).0;
             queue.idle -= usize::from(is_active);
         }
+    }
+}
+
+/// Monitors the control channel. It may be idle as long as a page stream makes progress. The end of a round can stall in a
+/// stream's kernel buffer while the engine waits here for the target's answer, so the reports continue.
+impl IoMonitor for SenderPool<'_> {
+    fn stop_reason(&self) -> Option<StreamError> {
+        self.control.stop_reason()
+    }
+
+    fn on_wait(&self) {
+        self.repeat_report();
+    }
+
+    fn other_progress(&self) -> u64 {
+        self.stream_stats.progress_count()
     }
 }
 

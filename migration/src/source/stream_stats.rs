@@ -96,25 +96,9 @@ impl IoMonitor for StreamStats<'_> {
     }
 }
 
-/// Monitors the control channel: it may be idle as long as a page stream makes progress, if only in the kernel.
-impl IoMonitor for AllStreamStats<'_> {
-    fn stop_reason(&self) -> Option<StreamError> {
-        self.control.stop_reason()
-    }
-
-    fn other_progress(&self) -> u64 {
-        let progress_count = self
-            .streams
-            .iter()
-            .map(|stats| stats.progress_count.load(Ordering::Relaxed));
-        progress_count.fold(0, u64::wrapping_add)
-    }
-}
-
 /// The statistics of all streams that an attempt may use.
 #[derive(Debug)]
 pub(super) struct AllStreamStats<'c> {
-    control: &'c Control,
     origin: Instant,
     streams: Vec<StreamStats<'c>>,
 }
@@ -123,12 +107,20 @@ impl<'c> AllStreamStats<'c> {
     /// Creates the counters for an attempt that began at `origin`.
     pub fn new(control: &'c Control, origin: Instant) -> Self {
         Self {
-            control,
             origin,
             streams: (0..STREAMS_MAX)
                 .map(|_| StreamStats::new(control, origin))
                 .collect(),
         }
+    }
+
+    /// A counter that changes whenever a stream makes progress, if only in the kernel.
+    pub fn progress_count(&self) -> u64 {
+        let counts = self
+            .streams
+            .iter()
+            .map(|stats| stats.progress_count.load(Ordering::Relaxed));
+        counts.fold(0, u64::wrapping_add)
     }
 
     /// Time since the attempt began.

@@ -40,6 +40,8 @@ pub trait IoMonitor: Sync {
     fn stop_reason(&self) -> Option<StreamError>;
     /// Called when the stream has transferred bytes.
     fn on_progress(&self) {}
+    /// Called when the stream has transferred nothing for a [`POLL_INTERVAL`].
+    fn on_wait(&self) {}
     /// A counter of progress elsewhere, which extends this stream's idle timeout.
     fn other_progress(&self) -> u64 {
         0
@@ -397,6 +399,7 @@ impl<'c, S: Stream> FramedStream<'c, S> {
         if let Some(error) = self.monitor.stop_reason().filter(|_| timeout.interruptible) {
             return Err(error);
         }
+        self.monitor.on_wait();
         if self.monitor.other_progress() != progress.elsewhere {
             *progress = self.last_progress_now();
         }

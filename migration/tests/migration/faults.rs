@@ -218,7 +218,7 @@ fn slow_stream_carries_less_data_than_fast_streams() {
         let (outcome, received) = thread::scope(|scope| {
             let route = |_, to| {
                 opened += 1;
-                // The first connection is the control channel, the third is the second stream.
+                // The first connection is the control channel. The streams are dialled in any order.
                 let conduct = Conduct {
                     rate: (opened != 1).then_some(FAST),
                     extra_pauses: if opened == 3 { 49 } else { 0 },
@@ -241,12 +241,14 @@ fn slow_stream_carries_less_data_than_fast_streams() {
         let receipt = received.unwrap().receipt;
         assert!(receipt.pages >= 3 * PAGES / 4 - 100, "{receipt:?}");
         let streams = last.lock().unwrap();
-        let by_stream: Vec<u64> = streams.iter().map(|stream| stream.bytes).collect();
+        let mut by_stream: Vec<u64> = streams.iter().map(|stream| stream.bytes).collect();
+        by_stream.sort_unstable();
         let all: u64 = by_stream.iter().sum();
-        assert!(by_stream[1] > 0 && by_stream[1] < all / 10, "{by_stream:?}");
-        for fast in [0, 2, 3] {
-            assert!(by_stream[fast] > 2 * by_stream[1], "{by_stream:?}");
-        }
+        assert!(by_stream[0] > 0 && by_stream[0] < all / 10, "{by_stream:?}");
+        assert!(
+            by_stream.len() == 4 && by_stream[1] > 2 * by_stream[0],
+            "{by_stream:?}"
+        );
     }
 }
 

@@ -20,7 +20,7 @@ use nix::errno::Errno;
 use nix::sys::socket::{MsgFlags, recv};
 
 use crate::common::cluster::{
-    Cluster, PAGES, assert_moved, filled_vm, quiet, source_params, target_params, with_guest,
+    Cluster, PAGES, assert_moved, filled_vm, filled_vm_of, quiet, source_params, target_params, with_guest,
 };
 use crate::common::{FakeVm, Flaw, Rng, first_only, in_turn};
 
@@ -243,12 +243,23 @@ enum Trouble {
     CutAfter(usize),
     /// The stream stalls after this many bytes.
     StallAfter(usize),
+    /// The stream stalls after its `Join` frame.
+    StallAfterJoin,
     /// A bit flips at this byte offset.
     CorruptAt(usize),
 }
 
 /// Forwards bytes from `from` to `to` and injects `trouble`. A stall keeps both sockets open until `end` is signalled.
 fn carry(mut from: impl Read, mut to: impl Write, trouble: Trouble, end: &mpsc::Receiver<()>) {
+    if trouble == Trouble::StallAfterJoin {
+        let mut header = [0; 24];
+        from.read_exact(&mut header).unwrap();
+        to.write_all(&header).unwrap();
+        let length = u32::from_le_bytes(header[16..20].try_into().unwrap());
+        std::io::copy(&mut from.by_ref().take(length.into()), &mut to).unwrap();
+        let _ = end.recv();
+        return;
+    }
     let (mut carried, mut buffer) = (0, [0; 4096]);
     loop {
         if matches!(trouble, Trouble::StallAfter(at) if carried >= at) {
@@ -270,7 +281,7 @@ fn carry(mut from: impl Read, mut to: impl Write, trouble: Trouble, end: &mpsc::
     }
 }
 
-/// Migrates over three page streams on socket pairs, and injects `trouble` into the second stream.
+/// Migrates over three page streams on socket pairs, and injects `trouble` into one of them.
 fn migrate_with_trouble(
     vms: (&FakeVm, &FakeVm),
     trouble: Option<Trouble>,
@@ -341,14 +352,14 @@ fn broken_page_stream_fails_the_migration_with_the_guest_running() {
         // The chunk with the first byte may also contain the start of the next frame.
         (Trouble::CutAfter(1), &[Code::LinkLost, Code::BadFrame][..]),
         (Trouble::CutAfter(IN_BATCH), &[Code::LinkLost, Code::BadFrame]),
-        (Trouble::StallAfter(1), &[Code::LinkLost]),
+        (Trouble::StallAfterJoin, &[Code::LinkLost]),
         (Trouble::StallAfter(IN_BATCH), &[Code::LinkLost]),
         (Trouble::CorruptAt(IN_BATCH), &[Code::BadFrame]),
         (Trouble::CorruptAt(70), &[Code::BadFrame]),
     ] {
         let (source_vm, target_vm) = (filled_vm(), FakeVm::new(PAGES));
         let mut params = source_params(3, true);
-        if matches!(trouble, Trouble::StallAfter(_)) {
+        if matches!(trouble, Trouble::StallAfter(_) | Trouble::StallAfterJoin) {
             params.idle_timeout = SHORT;
         }
         let (outcome, received) =
@@ -451,20 +462,31 @@ fn stream_progress_is_reported_only_during_pre_copy() {
 
 #[test]
 fn a_stream_that_stalls_is_reported_while_the_engine_waits_for_it() {
-    let (source_vm, target_vm) = (filled_vm(), FakeVm::new(PAGES));
+    assert_stall_is_reported(PAGES);
+}
+
+/// The whole round fits into the kernel's buffers.
+#[test]
+fn a_stream_that_stalls_is_reported_while_the_engine_waits_for_the_target() {
+    assert_stall_is_reported(48);
+}
+
+fn assert_stall_is_reported(pages: u64) {
+    let (source_vm, target_vm) = (filled_vm_of(pages), FakeVm::new(pages));
     // On a busy machine the other streams may stall for a while too, but they recover.
-    let stalled = |progress: &Progress| {
-        let streams = progress.by_stream.iter();
-        streams
-            .map(|stream| stream.stalled_ms > 0)
-            .eq([false, true, false])
+    let only_stall_ms = |progress: &Progress| {
+        let mut stalls = progress
+            .by_stream
+            .iter()
+            .map(|stream| stream.stalled_ms)
+            .filter(|ms| *ms > 0);
+        stalls.next().filter(|_| stalls.next().is_none())
     };
-    let (control, reports) = reports_until(stalled);
-    // Even if the stream gets few pages, it stalls on the end of the round.
-    let trouble = Some(Trouble::StallAfter(1));
+    let (control, reports) = reports_until(move |progress| only_stall_ms(progress).is_some());
+    // Even if the stream gets no pages, it stalls on the end of the round.
     let (outcome, _) = migrate_with_trouble(
         (&source_vm, &target_vm),
-        trouble,
+        Some(Trouble::StallAfterJoin),
         &control,
         &source_params(3, true),
     );
@@ -476,9 +498,8 @@ fn a_stream_that_stalls_is_reported_while_the_engine_waits_for_it() {
         Code::Cancelled,
         "the stall was reported before the link counted as lost"
     );
-    let reports = reports.lock().unwrap();
-    let last = &reports.iter().rfind(|report| stalled(report)).unwrap().by_stream;
-    assert!(last[1].stalled_ms >= 1_000, "{last:?}");
+    let stalled_ms = reports.lock().unwrap().iter().find_map(only_stall_ms);
+    assert!(stalled_ms >= Some(1_000), "{stalled_ms:?}");
 }
 
 #[test]
