@@ -9,6 +9,7 @@ use std::collections::BTreeMap;
 
 use drover_proto::v1::CertificateInfo;
 use drover_proto::v1::Command;
+use drover_proto::version::PREVIOUS_LEVEL;
 use drover_proto::{ApiError, Code, feature_hold};
 use drover_state::State;
 use drover_state::levels::FEATURE_LEVEL;
@@ -16,7 +17,7 @@ use parking_lot::Mutex;
 use prost::Message;
 
 use super::peer::Peer;
-use crate::releases::{PREVIOUS_LEVEL, too_old};
+use crate::releases::too_old;
 
 /// Each peer's last reported feature level and certificate expiry (Unix seconds).
 #[derive(Debug, Default)]
