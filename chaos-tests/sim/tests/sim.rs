@@ -14,9 +14,9 @@ fn simulate(arguments: &[&str]) -> String {
 
 #[test]
 fn seeds_break_no_rule_and_have_the_same_trace_twice() {
-    let output = simulate(&["--seeds", "8", "--twice", "--jobs", "1"]);
+    let output = simulate(&["--seeds", "2", "--twice", "--jobs", "1"]);
     assert!(
-        output.starts_with("8 seeds, ") && output.contains(" 0 violations"),
+        output.starts_with("2 seeds, ") && output.contains(" 0 violations"),
         "{output}"
     );
     assert!(!output.contains(" 0 faults"), "{output}");

@@ -1,10 +1,10 @@
-//! The optimised simulator: a search without seeded bugs must pass, and one with each bug must find it by its rule.
+//! Searches with the simulator: one without seeded bugs must pass, and one with each bug must find it by its rule.
 
 use super::Context;
 use super::job::{Job, Load};
 use super::process::Slot;
 use super::suites::minutes;
-use crate::tool::command;
+use crate::tool::{ask, command, git};
 use crate::{Outcome, sim};
 
 /// The arguments of a search. The last one is its number of seeds.
@@ -103,7 +103,25 @@ pub const FOUND_BY: [(&str, &[&str]); 39] = [
     ("ceph-permit-kept", &["ceph-drains-end"]),
 ];
 
-/// The searches without bugs, and one job for each bug.
+/// A few seeds that no other commit tries, each twice. It uses the tests' build, because the optimised one takes too long.
+pub fn new_seeds(context: &Context) -> Vec<Job<'_>> {
+    let job = Job::new("simulation of new seeds", Load::Guest, |slot| {
+        let search = || {
+            let commit = ask(&mut git(&["rev-parse", "HEAD"])).unwrap_or_default();
+            let first = commit
+                .get(..8)
+                .and_then(|digits| u32::from_str_radix(digits, 16).ok());
+            let first = first.unwrap_or(1).to_string();
+            let seeds = ["--first", &first, "--twice", "--jobs", "1", "--seeds", "10"];
+            let search = command(context.target.join("debug/drover-sim"), &seeds);
+            check_clean(&slot.run(&search, minutes(15))?.output, &seeds)
+        };
+        search().into()
+    });
+    vec![job]
+}
+
+/// The searches of the optimised simulator without bugs, and one job for each bug.
 pub fn jobs(_: &Context) -> Vec<Job<'_>> {
     let clean = [
         ("simulation without bugs", SEEDS),

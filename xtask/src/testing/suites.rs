@@ -162,7 +162,7 @@ pub const SUITES: &[Suite] = &[
     Suite {
         name: "unit",
         tier: Tier::Default,
-        minutes: 11,
+        minutes: 10,
         content: Content::Tests(&[
             light("drover-backup "),
             light("drover-backup::backups "),
@@ -638,6 +638,12 @@ pub const SUITES: &[Suite] = &[
             "drover-chaos-cluster::cluster failover::a_vm_of_a_host_that_dies",
             "drover-chaos-cluster::cluster validate::a_full_probe",
         ]),
+    },
+    Suite {
+        name: "new-seeds",
+        tier: Tier::Rotating,
+        minutes: 2,
+        content: Content::Jobs(simulated::new_seeds),
     },
     Suite {
         name: "simulation",
