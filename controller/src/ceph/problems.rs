@@ -4,11 +4,11 @@ use std::collections::BTreeSet;
 
 use drover_proto::ceph::{COPIES, MONITORS};
 use drover_proto::v1::{CephCluster, CephDaemon, CephHealth, CephPhase, CephProblem};
-use drover_state::State;
+use drover_state::{State, trash_space};
 
 use super::reading::{Reading, with_disk};
 use super::removal::Obstacle;
-use super::removal_checks::{awaits_room, remove_command, space_by_host};
+use super::removal_checks::{awaits_room, excess_bytes, remove_command, space_by_host};
 use super::verdict::is_withdrawn;
 use super::watch::Watch;
 
@@ -189,12 +189,20 @@ fn removal_progress(
                 "bring back or add disks until {COPIES} hosts have one, or keep this disk with `{command} --cancel`"
             ),
         ),
-        Some(Obstacle::Copying) if awaits_room(record, reading, daemon) => (
-            "the other disks have too little room for its data",
-            format!(
-                "wait while the trash gives its entries up; if that is not enough, bring back or add a disk, or keep this one with `{command} --cancel`"
-            ),
-        ),
+        Some(Obstacle::Copying) if awaits_room(record, reading, daemon) => {
+            ("the other disks have too little room for its data", {
+                let can_yield = record
+                    .pools
+                    .iter()
+                    .any(|pool| trash_space::has_entries(state, pool))
+                    && excess_bytes(record, reading, daemon).is_some();
+                let first = match can_yield {
+                    true => "wait while the trash gives its entries up",
+                    false => "bring back or add a disk",
+                };
+                format!("{first}, or keep this disk with `{command} --cancel`")
+            })
+        }
         Some(Obstacle::Copying) => (
             "its data is not yet copied to other disks",
             format!("wait; the copies need free space and working disks on {COPIES} hosts"),

@@ -4,10 +4,10 @@ use std::collections::BTreeMap;
 
 use drover_proto::ceph::COPIES;
 use drover_proto::v1::{
-    CephCluster, CephDaemon, CephPhase, RemoveCephDiskRequest, SideEffect, SideEffectKind,
+    CephCluster, CephDaemon, CephPhase, MeasureContentsResponse, RemoveCephDiskRequest, SideEffect,
+    SideEffectKind,
 };
 use drover_proto::{ApiError, Code};
-use drover_state::{State, trash_space};
 
 use super::reading::{Reading, destroy_question, with_host};
 
@@ -78,13 +78,13 @@ pub(crate) fn needs_check(record: &CephCluster, osd: &CephDaemon, asked: &Remove
     asked.lost || !(asked.abandon_data || record.pools.is_empty())
 }
 
-/// The data in the trash does not count, because it yields to the removal. Returns that effect, if it is needed.
+/// The data in the `trash` does not count, because it yields to the removal. Returns that effect, if it is needed.
 pub(crate) fn check_disk(
-    state: &State,
     record: &CephCluster,
     reading: &Reading,
     daemon: &CephDaemon,
     asked: &RemoveCephDiskRequest,
+    trash: MeasureContentsResponse,
 ) -> Result<Option<SideEffect>, ApiError> {
     let Some(osd) = reading.started_osd(&daemon.id) else {
         return Ok(None);
@@ -100,8 +100,7 @@ pub(crate) fn check_disk(
         }
         .map(|()| None);
     }
-    let trash_bytes = record.pools.iter().map(|pool| trash_space::bytes_in(state, pool));
-    let Some(lack) = lack_of_room(record, reading, daemon, trash_bytes.fold(0, u64::saturating_add)) else {
+    let Some(lack) = lack_of_room(record, reading, daemon, trash.freeable_bytes) else {
         return Ok(lack_of_room(record, reading, daemon, 0).map(|_| SideEffect {
             kind: SideEffectKind::DataDeleted.into(),
             subjects: record.pools.iter().map(|pool| format!("pool/{pool}")).collect(),
@@ -115,8 +114,12 @@ pub(crate) fn check_disk(
     } else {
         ", or use --lost if the disk is dead"
     };
+    let if_unmeasured = match trash.is_partial {
+        true => ". Not all of the trash could be measured; `ctl trash empty` may free more",
+        false => "",
+    };
     refuse(format!(
-        "without {name}, {lack}; add the new disk first with `ctl ceph join DISK`{if_dead}"
+        "without {name}, {lack}; add the new disk first with `ctl ceph join DISK`{if_dead}{if_unmeasured}"
     ))
 }
 
@@ -140,7 +143,7 @@ fn lack_of_room(
 }
 
 /// Whether a leaving disk must not be marked out yet. Its request may have been accepted only because the trash can free
-/// its whole provisioned size.
+/// the missing space.
 pub(super) fn awaits_room(record: &CephCluster, reading: &Reading, daemon: &CephDaemon) -> bool {
     daemon.is_leaving()
         && !(daemon.lost || daemon.abandon_data || record.pools.is_empty())

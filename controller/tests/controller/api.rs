@@ -518,6 +518,13 @@ impl Agent for Console {
         }))
     }
 
+    async fn measure_contents(
+        &self,
+        _: Request<v1::MeasureContentsRequest>,
+    ) -> Result<Response<v1::MeasureContentsResponse>, Status> {
+        Err(Status::unimplemented("no Ceph pool"))
+    }
+
     async fn list_pool(&self, _: Request<v1::ListPoolRequest>) -> Result<Response<v1::PoolListing>, Status> {
         let image = v1::ForeignImage {
             name: "legacy".into(),

@@ -9,7 +9,8 @@ use std::sync::Arc;
 
 use drover_proto::space::Space;
 use drover_proto::v1::{
-    ForeignImage, PoolVolume, PrepareAdoptionRequest, Snapshot, Volume, VolumeContent, VolumeIdentity,
+    ForeignImage, MeasureContentsRequest, MeasureContentsResponse, PoolVolume, PrepareAdoptionRequest,
+    Snapshot, Volume, VolumeContent, VolumeIdentity,
 };
 use drover_proto::{ApiError, Code};
 
@@ -39,6 +40,14 @@ pub trait Backend: Send + Sync {
     /// The RBD images that are not this cluster's.
     fn foreign_images(&self) -> Result<Vec<ForeignImage>, ApiError> {
         Ok(Vec::new())
+    }
+
+    /// See `Agent.MeasureContents`.
+    fn measure_contents(
+        &self,
+        _request: &MeasureContentsRequest,
+    ) -> Result<MeasureContentsResponse, ApiError> {
+        Ok(MeasureContentsResponse::default())
     }
 
     /// See [`snapshots::copies`].

@@ -323,6 +323,14 @@ impl Storage for LinuxStorage {
         blocking(move || pool.foreign_images()).await
     }
 
+    async fn measure_contents(
+        &self,
+        request: v1::MeasureContentsRequest,
+    ) -> Result<v1::MeasureContentsResponse, ApiError> {
+        let pool = self.backend(&request.pool, "the trash")?;
+        blocking(move || pool.measure_contents(&request)).await
+    }
+
     async fn list_loose_files(&self, name: &str) -> Result<Vec<String>, ApiError> {
         let (pool, config) = (self.backend(name, "this cluster")?, self.config.clone());
         blocking(move || {

@@ -29,8 +29,9 @@ use drover_backup_protocol::tracking::{BackupInstant, ChangedBlocks, Record};
 use drover_proto::ApiError;
 use drover_proto::v1::{
     BackupJob, BackupJobResult, CallCephRequest, CallCephResponse, CephClient, ForeignImage, HostDesired,
-    HostSpec, ImportImageRequest, PoolStatus, PoolVolume, PrepareAdoptionRequest, ProbeBackupStoreRequest,
-    Removal, Snapshot, SnapshotCopy, SnapshotProgress, StoreFinding, Volume, VolumeContent,
+    HostSpec, ImportImageRequest, MeasureContentsRequest, MeasureContentsResponse, PoolStatus, PoolVolume,
+    PrepareAdoptionRequest, ProbeBackupStoreRequest, Removal, Snapshot, SnapshotCopy, SnapshotProgress,
+    StoreFinding, Volume, VolumeContent,
 };
 use tokio::sync::mpsc;
 use tokio::time::Instant;
@@ -105,6 +106,14 @@ pub trait Storage: Send + Sync {
     /// The RBD images in this pool that are not this cluster's.
     async fn list_foreign_images(&self, _pool: &str) -> Result<Vec<ForeignImage>, ApiError> {
         Ok(Vec::new())
+    }
+
+    /// See `Agent.MeasureContents`.
+    async fn measure_contents(
+        &self,
+        _request: MeasureContentsRequest,
+    ) -> Result<MeasureContentsResponse, ApiError> {
+        Ok(MeasureContentsResponse::default())
     }
 
     /// The names of the entries of this pool's folder that Drover has not created.

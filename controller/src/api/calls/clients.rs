@@ -124,7 +124,7 @@ handlers! {
     // Ceph.
     GetCeph => requiring(|_| Some(ceph::STATUS_LEVEL)).slow(ceph::READ_WAIT).call(ceph::status);
     JoinCeph => call(ceph::join);
-    RemoveCephDisk => slow(ceph::REMOVAL_WAIT).call(ceph::remove_disk);
+    RemoveCephDisk => slow(ceph::DISK_REMOVAL_WAIT).call(ceph::remove_disk);
     CheckCephFencing => slow(FENCING_TIMEOUT).call(ceph::check_fencing);
 
     // The firewall.

@@ -22,6 +22,7 @@ use self::task::{call_agent, with_planner};
 use crate::api::calls::on_leader::Call;
 use crate::api::calls::requests::Changed;
 use crate::api::calls::shown::not_found;
+use crate::api::storage::trash;
 use crate::ceph::{Planner, Reading, destroy_question, printable, removal_checks};
 
 /// The feature level of `GetCeph`, whose request has no field to declare it.
@@ -30,6 +31,8 @@ pub(super) const STATUS_LEVEL: Since = Since::new("ceph", CEPH_ON_HOSTS);
 pub(super) const READ_WAIT: Duration = Duration::from_secs(4);
 /// How long a removal waits for Ceph. It covers one lost agent and a manager that hangs.
 pub(super) const REMOVAL_WAIT: Duration = Duration::from_secs(15);
+/// The removal of a disk first measures the trash.
+pub(super) const DISK_REMOVAL_WAIT: Duration = REMOVAL_WAIT.saturating_add(trash::MEASUREMENT_WAIT);
 /// Maximum age of an observation that serves a status without a new call.
 const STATUS_AGE_MAX: Duration = Duration::from_secs(2);
 
@@ -153,9 +156,10 @@ pub(super) async fn remove_disk(
     });
     let checked = match found {
         Ok((osd, record)) if removal_checks::needs_check(&record, &osd, &request) => {
-            let state = call.api.consensus.read(State::clone);
+            let pools = if request.lost { &[] } else { &record.pools[..] };
+            let trash = trash::measure(&call, pools).await;
             let check = |reading: &Reading| {
-                let effect = removal_checks::check_disk(&state, &record, reading, &osd, &request)?;
+                let effect = removal_checks::check_disk(&record, reading, &osd, &request, trash)?;
                 call.add_side_effects(effect.as_slice());
                 Ok(())
             };

@@ -5,7 +5,7 @@
 //! | `volumes` | volumes |
 //! | `volume_export` | streams a volume's content as a qcow2 file |
 //! | `pool_scan` | scans pools, and adopts volumes from them |
-//! | `trash`, `trash_warning` | lists the trash, and warns when it will not keep data |
+//! | `trash`, `trash_warning` | lists and measures the trash, and warns when it will not keep data |
 //! | `downloads` | CDs from URLs |
 //! | `exports` | probes NBD exports for new volumes |
 //! | `images` | imports and deletes images on the hosts |

@@ -23,7 +23,7 @@ pub(crate) const HOSTS_TIMEOUT: Duration = Duration::from_secs(30);
 const LISTING_BYTES_MAX: usize = 32 << 20;
 
 /// Asks the hosts that have the pool until one answers. Returns its name and its answer.
-async fn ask_pool<T, Fut>(
+pub(super) async fn ask_pool<T, Fut>(
     call: &Call,
     pool: &str,
     deadline: Instant,

@@ -1,7 +1,9 @@
 //! The removal of disks and hosts.
 
 use drover_proto::v1::command::Kind;
-use drover_proto::v1::{CephAction, CephCluster, CephDaemon, CephPhase, RemoveCephDiskRequest};
+use drover_proto::v1::{
+    CephAction, CephCluster, CephDaemon, CephPhase, MeasureContentsResponse, RemoveCephDiskRequest,
+};
 use drover_proto::{ApiError, Code};
 use drover_state::levels::TRASH;
 
@@ -14,6 +16,13 @@ use crate::reconcile::tests_support::trash_used_volume;
 fn request(options: &str) -> RemoveCephDiskRequest {
     message!(RemoveCephDiskRequest, host: "host3", disk: "3", lost: options.contains("lost"),
         abandon_data: options.contains("abandon"), cancel: options.contains("cancel"))
+}
+
+fn trash(freeable_bytes: u64, is_partial: bool) -> MeasureContentsResponse {
+    MeasureContentsResponse {
+        freeable_bytes,
+        is_partial,
+    }
 }
 
 impl World {
@@ -43,9 +52,8 @@ impl World {
     }
 
     fn disk_refusal(&mut self, options: &str) -> String {
-        let state = self.state.clone();
         self.refusal(|record, reading, osd| {
-            check_disk(&state, record, reading, osd, &request(options)).map(drop)
+            check_disk(record, reading, osd, &request(options), trash(0, false)).map(drop)
         })
     }
 
@@ -84,9 +92,13 @@ fn the_trash_yields_to_a_removal_that_waits_until_the_room_is_there() {
 
     let pool = world.record().pools[0].clone();
     trash_used_volume(&mut world.state, "old", &pool, 20 * MIB);
-    let state = world.state.clone();
+    let too_little = world.refusal(|record, reading, osd| {
+        check_disk(record, reading, osd, &request(""), trash(5 * MIB, true)).map(drop)
+    });
+    assert_contains(&too_little, "would be 85 % full");
+    assert_contains(&too_little, "`ctl trash empty`");
     let refusal = world.refusal(|record, reading, osd| {
-        let effect = check_disk(&state, record, reading, osd, &request(""))?;
+        let effect = check_disk(record, reading, osd, &request(""), trash(20 * MIB, false))?;
         assert_contains(&effect.unwrap().message, "the trash gives up entries");
         Ok(())
     });
@@ -97,12 +109,12 @@ fn the_trash_yields_to_a_removal_that_waits_until_the_room_is_there() {
     world.apply(Kind::RemoveCephDisk(request("")));
     world.run(15);
     assert!(world.osd(3).is_in && wanted_bytes(&world) > 0);
-    let problems = world.status().problems;
-    assert!(
-        problems
-            .iter()
-            .any(|problem| problem.message.contains("too little room"))
-    );
+    let remedy = |world: &mut World| {
+        let mut problems = world.status().problems.into_iter();
+        let waiting = problems.find(|problem| problem.message.contains("too little room"));
+        waiting.unwrap().remedy
+    };
+    assert_contains(&remedy(&mut world), "wait while the trash");
     world.osd(1).up = false;
     world.run(15);
     assert!(
@@ -110,6 +122,10 @@ fn the_trash_yields_to_a_removal_that_waits_until_the_room_is_there() {
         "an outage neither ends the wait nor costs entries"
     );
     world.osd(1).up = true;
+    world.run(15);
+    let for_space = vec![1];
+    world.apply(Kind::TrimTrash(message!(TrimTrash, for_space: for_space)));
+    assert_contains(&remedy(&mut world), "bring back or add a disk");
     for osd in &mut world.map.osds {
         osd.used_bytes = 70 * MIB;
     }

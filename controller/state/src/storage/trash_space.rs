@@ -13,7 +13,7 @@ use std::cmp::Reverse;
 use std::collections::{BTreeMap, VecDeque};
 
 use drover_proto::space::Space;
-use drover_proto::v1::{PoolStatus, StoredTrashEntry, TrashKind};
+use drover_proto::v1::{DataName, PoolStatus, StoredTrashEntry, TrashKind};
 
 use crate::state::State;
 use crate::state::trash::TrashBy;
@@ -51,12 +51,14 @@ pub fn data_of(state: &State, number: u64) -> Option<(String, u64)> {
     Some((volume.stored_as().to_owned(), volume.content_id))
 }
 
-/// The most that the trash can free in the pool, in bytes.
-pub fn bytes_in(state: &State, pool: &str) -> u64 {
-    with_data(state, pool)
-        .into_iter()
-        .map(size_bytes)
-        .fold(0, u64::saturating_add)
+/// The data of the pool's entries, by descending provisioned size.
+pub fn contents_in(state: &State, pool: &str) -> Vec<DataName> {
+    let mut entries = with_data(state, pool);
+    entries.sort_by_key(|entry| Reverse(size_bytes(entry)));
+    let volumes = entries.into_iter().filter_map(|entry| entry.volume.as_ref());
+    volumes
+        .map(|volume| DataName::of_content(volume.stored_as(), volume.content_id))
+        .collect()
 }
 
 /// The entries to give up in a pool that lacks `missing_bytes`: none for 0, and otherwise at least `count_min`.

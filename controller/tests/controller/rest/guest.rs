@@ -227,6 +227,13 @@ impl Agent for Guest {
         Err(Status::unimplemented("an agent of a released version"))
     }
 
+    async fn measure_contents(
+        &self,
+        _: Request<v1::MeasureContentsRequest>,
+    ) -> Result<Response<v1::MeasureContentsResponse>, Status> {
+        Err(Status::unimplemented("no Ceph pool"))
+    }
+
     async fn list_pool(&self, _: Request<v1::ListPoolRequest>) -> Result<Response<v1::PoolListing>, Status> {
         Err(Status::unimplemented("no pool"))
     }

@@ -3,6 +3,7 @@
 use std::ffi::CStr;
 use std::io;
 use std::ptr::null_mut;
+use std::time::Instant;
 
 use serde::Deserialize;
 
@@ -110,9 +111,28 @@ impl Image<'_> {
 
     /// Total size of the image's allocated objects, in bytes. An upper bound on its data.
     pub fn used_bytes(&self) -> io::Result<u64> {
+        self.objects_bytes(true, None)
+    }
+
+    /// Like [`Self::used_bytes`], without the objects that stay in the pool when the image is removed. Fails at `deadline`.
+    pub fn freeable_bytes(&self, deadline: Instant) -> io::Result<u64> {
+        match self.snapshots()?.is_empty() {
+            true => self.objects_bytes(false, Some(deadline)),
+            false => Ok(0),
+        }
+    }
+
+    fn objects_bytes(&self, with_ancestors: bool, deadline: Option<Instant>) -> io::Result<u64> {
         let (bytes, mut used) = (self.bytes()?, 0);
         for start in (0..bytes).step_by(OBJECTS_RANGE_BYTES as usize) {
-            let objects = self.differences(start..bytes.min(start + OBJECTS_RANGE_BYTES), true, true)?;
+            if deadline.is_some_and(|deadline| Instant::now() >= deadline) {
+                return Err(io::ErrorKind::TimedOut.into());
+            }
+            let objects = self.differences(
+                start..bytes.min(start + OBJECTS_RANGE_BYTES),
+                with_ancestors,
+                true,
+            )?;
             used += objects
                 .iter()
                 .map(|object| object.end - object.start)

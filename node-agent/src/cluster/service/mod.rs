@@ -19,11 +19,12 @@ use drover_proto::v1::vmm_client::VmmClient;
 use drover_proto::v1::{
     CallCephRequest, CallCephResponse, ConnectPortRequest, ConnectPortResponse, Forecast, ForecastRequest,
     GetGuestInfoRequest, GuestInfo, HostChecks, ImportImageRequest, InspectHostRequest, InspectHostResponse,
-    ListPoolRequest, LookAtExportRequest, LookAtExportResponse, PoolListing, PoolVolume,
-    PrepareAdoptionRequest, ProbeBackupStoreRequest, ProbeBackupStoreResponse, ProbeHostRequest,
-    ReadConsoleRequest, ReadConsoleResponse, ReadScreenRequest, ReadScreenResponse, ReceiveTcpRequest,
-    RemoveImageRequest, RemoveImageResponse, SendTcpRequest, SendTcpResponse, StoreImageResponse,
-    VolumeContent, WriteConsoleRequest, WriteConsoleResponse, WriteScreenRequest, WriteScreenResponse,
+    ListPoolRequest, LookAtExportRequest, LookAtExportResponse, MeasureContentsRequest,
+    MeasureContentsResponse, PoolListing, PoolVolume, PrepareAdoptionRequest, ProbeBackupStoreRequest,
+    ProbeBackupStoreResponse, ProbeHostRequest, ReadConsoleRequest, ReadConsoleResponse, ReadScreenRequest,
+    ReadScreenResponse, ReceiveTcpRequest, RemoveImageRequest, RemoveImageResponse, SendTcpRequest,
+    SendTcpResponse, StoreImageResponse, VolumeContent, WriteConsoleRequest, WriteConsoleResponse,
+    WriteScreenRequest, WriteScreenResponse,
 };
 use drover_proto::{ApiError, Code, PORT_TAKEN_IN};
 use tokio::time::timeout;
@@ -223,6 +224,15 @@ impl Agent for Console {
             foreign_images,
             loose_files: storage.list_loose_files(&pool).await?,
         }))
+    }
+
+    async fn measure_contents(
+        &self,
+        request: Request<MeasureContentsRequest>,
+    ) -> Result<Response<MeasureContentsResponse>, Status> {
+        let request = self.only_controllers(request)?;
+        let measured = self.context.storage.measure_contents(request).await?;
+        Ok(Response::new(measured))
     }
 
     async fn prepare_adoption(

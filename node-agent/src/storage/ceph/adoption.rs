@@ -59,7 +59,7 @@ impl CephPool {
         Ok(found)
     }
 
-    fn content_image(&self, data: &DataName) -> io::Result<String> {
+    pub(super) fn content_image(&self, data: &DataName) -> io::Result<String> {
         let image = is_name(&data.stored_name).then(|| self.image(&data.stored_name, data.content_id));
         image.ok_or_else(not_found)
     }

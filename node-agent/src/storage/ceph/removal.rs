@@ -9,6 +9,7 @@ use std::io::{self, ErrorKind};
 use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
+use drover_proto::v1::{MeasureContentsRequest, MeasureContentsResponse};
 use drover_rbd::{PIN, Pool};
 
 use super::snapshots::{REMOVED, names_of};
@@ -17,6 +18,8 @@ use crate::storage::snapshots;
 
 /// Maximum size of a snapshot's index, in bytes.
 const INDEX_BYTES_MAX: u64 = 64 << 10;
+/// Maximum time of a measurement of contents.
+const MEASUREMENT_TIME_MAX: Duration = Duration::from_secs(60);
 /// Minimum time between two sweeps, unless a removal has failed.
 const SWEEP_INTERVAL: Duration = Duration::from_secs(60);
 
@@ -98,6 +101,23 @@ impl CephPool {
             }
             Ok(parent.into_iter().chain([image.to_owned()]).collect())
         })
+    }
+
+    /// See `Agent.MeasureContents`.
+    pub(super) fn measure(&self, request: &MeasureContentsRequest) -> io::Result<MeasureContentsResponse> {
+        let deadline = Instant::now() + Duration::from_millis(request.duration_ms).min(MEASUREMENT_TIME_MAX);
+        let (pool, mut measured) = (self.connect()?, MeasureContentsResponse::default());
+        let freeable_bytes = |content| -> io::Result<u64> {
+            let image = pool.open(&self.content_image(content)?, false)?;
+            image.map_or(Ok(0), |image| image.freeable_bytes(deadline))
+        };
+        for content in &request.contents {
+            match (Instant::now() < deadline).then(|| freeable_bytes(content)) {
+                Some(Ok(bytes)) => measured.freeable_bytes += bytes,
+                _ => measured.is_partial = true,
+            }
+        }
+        Ok(measured)
     }
 
     /// Removes the pin snapshot of a flattened image, and the ancestor images that are no longer referenced.

@@ -12,8 +12,8 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use drover_proto::v1::{
-    self, ForeignImage, PoolFile, PoolVolume, PrepareAdoptionRequest, Snapshot, Volume, VolumeContent,
-    VolumeIdentity,
+    self, ForeignImage, MeasureContentsRequest, PoolFile, PoolVolume, PrepareAdoptionRequest, Snapshot,
+    Volume, VolumeContent, VolumeIdentity,
 };
 use drover_proto::{ApiError, Code};
 use drover_rbd::{Holder, Layout, Pool, Settings};
@@ -331,6 +331,14 @@ impl Backend for CephPool {
 
     fn foreign_images(&self) -> Result<Vec<ForeignImage>, ApiError> {
         self.list_foreign()
+            .map_err(|error| api_error(Code::Internal, &format!("pool {}", self.name), &error))
+    }
+
+    fn measure_contents(
+        &self,
+        request: &MeasureContentsRequest,
+    ) -> Result<v1::MeasureContentsResponse, ApiError> {
+        self.measure(request)
             .map_err(|error| api_error(Code::Internal, &format!("pool {}", self.name), &error))
     }
 

@@ -47,7 +47,7 @@ fn dead_disk(site: &mut Site) {
         "add the new disk first",
     );
     add_webhook(site);
-    node.run("lab-disk fail nvme1n1; lab-disk add nvme2n1 2G");
+    node.run("lab-disk fail nvme1n1; lab-disk add nvme2n1 4G");
     admin.await_words(STATUS, "osd.1 on node2 (/dev/nvme1n1, serial number ");
     // A loop device's serial number is its file.
     admin.await_words(METRICS, r#"host="node2",osd="1",device="/dev/nvme1n1",serial="/"#);
@@ -98,6 +98,40 @@ fn working_disk(site: &mut Site) {
     );
 }
 
+/// The replacement is too small for the data of `large`. Giving up `thin` would not help.
+fn small_disk(site: &mut Site) {
+    let (admin, node) = (site.admin(), site.on("node1"));
+    node.run("lab-disk add nvme3n1 1G; ctl ceph join /dev/nvme3n1");
+    site.await_health();
+    // Each of the other hosts has one disk, with a whole copy.
+    let copy_mib = |ceph: &Value| {
+        let others = items(&ceph["disks"])
+            .iter()
+            .filter(|disk| disk["host"] != "node1");
+        others
+            .map(|disk| disk["used_bytes"].as_u64().unwrap_or(0) >> 20)
+            .min()
+            .expect("a disk")
+    };
+    let size_mib = (880 - copy_mib(&admin.await_ceph(|_| true))) / 4 * 4;
+    admin.run(&format!(
+        "ctl volume create large --image disk.raw --size {size_mib}M
+        rbd -p drover bench --io-type write --io-size 4M --io-total {size_mib}M $(rbd -p drover ls | grep -F .large.)"
+    ));
+    admin.await_ceph(|ceph| copy_mib(ceph) > 850);
+    admin.run("ctl volume create thin --image disk.raw --size 100G; ctl volume delete thin");
+    let remove = "ctl ceph remove-disk node1:osd.0";
+    admin.await_refusal(&format!("{remove} --no-wait"), "% full");
+    assert_has(&admin.run("ctl trash list"), "thin");
+
+    assert_has(
+        &admin.run(&format!("ctl volume delete large; {remove} 2>&1")),
+        "the trash gives up entries",
+    );
+    assert!(!admin.run("ctl trash list").contains("large"));
+    admin.await_refusal("ceph osd find 0", "ENOENT");
+}
+
 /// Lowers Ceph's limits, because filling the disks would take minutes.
 fn full_pool(site: &mut Site) {
     let admin = site.admin();
@@ -122,6 +156,7 @@ fn disks_join_despite_kills_and_are_replaced_without_losing_a_write() {
             ("volume-move", volume_move),
             ("dead-disk", dead_disk),
             ("working-disk", working_disk),
+            ("small-disk", small_disk),
             ("full-pool", full_pool),
         ],
     );
