@@ -40,7 +40,7 @@ pub trait IoMonitor: Sync {
     fn stop_reason(&self) -> Option<StreamError>;
     /// Called when the stream has transferred bytes.
     fn on_progress(&self) {}
-    /// Called when the stream has transferred nothing for a [`POLL_INTERVAL`].
+    /// Called when the stream has transferred nothing for a poll interval.
     fn on_wait(&self) {}
     /// A counter of progress elsewhere, which extends this stream's idle timeout.
     fn other_progress(&self) -> u64 {
