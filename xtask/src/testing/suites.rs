@@ -210,6 +210,12 @@ pub const SUITES: &[Suite] = &[
         content: Content::Jobs(seeded::jobs),
     },
     Suite {
+        name: "new-seeds",
+        tier: Tier::Rotating,
+        minutes: 2,
+        content: Content::Jobs(simulated::new_seeds),
+    },
+    Suite {
         name: "model",
         tier: Tier::Rotating,
         minutes: 2,
@@ -382,7 +388,7 @@ pub const SUITES: &[Suite] = &[
     Suite {
         name: "ceph-disks",
         tier: Tier::Rotating,
-        minutes: 5,
+        minutes: 6,
         content: Content::Tests(&[cluster!("hosted_ceph::disks::", Guest).timeout_minutes(16)]),
     },
     Suite {
@@ -638,12 +644,6 @@ pub const SUITES: &[Suite] = &[
             "drover-chaos-cluster::cluster failover::a_vm_of_a_host_that_dies",
             "drover-chaos-cluster::cluster validate::a_full_probe",
         ]),
-    },
-    Suite {
-        name: "new-seeds",
-        tier: Tier::Rotating,
-        minutes: 2,
-        content: Content::Jobs(simulated::new_seeds),
     },
     Suite {
         name: "simulation",

@@ -20,7 +20,7 @@ const MEASURED: &[(&str, &[u64])] = &[
     ("backup-linux", &[194]),
     // The mean of its many short jobs.
     ("backup-stores", &[5; 55]),
-    ("ceph-disks", &[297]),
+    ("ceph-disks", &[388]),
     ("ceph-foreign", &[152]),
     ("ceph-gate", &[344]),
     ("ceph-hosts", &[352]),
