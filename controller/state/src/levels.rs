@@ -356,6 +356,7 @@ pub const FORMER_NICS: u32 = 5;
 pub const REPORTED_RUNS: u32 = 5;
 
 /// A VM that a restored cluster creates from a host's report regains the snapshots, migrations and backups of its UUID.
+/// A restore that drops the hold of the feature level also drops its tokens.
 pub const ADOPTED_REFERENCES: u32 = 5;
 
 /// Backups include a disk until the guest has released it, and attaching that disk again withdraws its detach.

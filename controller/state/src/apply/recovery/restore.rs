@@ -25,7 +25,7 @@ use crate::apply::storage::restore_specs::undo_restored_spec;
 use crate::apply::storage::volume_moves::forget_move;
 use crate::apply::{Applied, Tx, applied, reason};
 use crate::fields::invalid;
-use crate::levels::{ENDED_HOLDS, ID_COUNTER, OPERATIONS, SAFE_RESTORES, WITNESSES};
+use crate::levels::{ADOPTED_REFERENCES, ENDED_HOLDS, ID_COUNTER, OPERATIONS, SAFE_RESTORES, WITNESSES};
 use crate::limits::{RESTORE_GAP, RESTORE_GAP_MAX, RESTORE_GAP_STEP_MS, SMALL_BACKUP_BYTES_MAX};
 use crate::state::{State, epoch_of, host_of, occupies, spec_of};
 use crate::vms::copies::CopyFor;
@@ -301,6 +301,9 @@ impl Tx<'_> {
         // Drop the feature level hold: the new log allows no rollback, and the hold would block the next upgrade.
         if self.state.feature_level >= ENDED_HOLDS && backup.feature_level < self.state.feature_level {
             backup.users.remove(feature_hold::USER);
+            if self.state.feature_level >= ADOPTED_REFERENCES {
+                backup.tokens.retain(|_, token| token.user != feature_hold::USER);
+            }
         }
         // The controllers and their requests belong to the new cluster.
         let former_level = std::mem::replace(&mut backup.feature_level, self.state.feature_level);

@@ -1,6 +1,7 @@
 //! Tests recovery of a new cluster from a backup that is older than the state of its hosts.
 
 use crate::common::*;
+use crate::operations::conflict_samples::message;
 use drover_proto::Code;
 use drover_proto::v1::command::Kind;
 use drover_proto::v1::{
@@ -382,6 +383,22 @@ fn restore_keeps_the_feature_level_hold_only_if_the_levels_match() {
         }
         assert_eq!(c.state.user(drover_proto::feature_hold::USER).is_some(), is_held);
     }
+}
+
+#[test]
+fn restore_drops_the_tokens_of_the_feature_level_hold_with_it() {
+    let mut hold = drover_proto::feature_hold::hold(String::new());
+    hold.user.as_mut().unwrap().disabled = false;
+    let mut lost = formed_at_level("prod", 1_000, 4);
+    lost.ok(Kind::CreateUser(hold));
+    let token = message!(Token, user: drover_proto::feature_hold::USER, secret_hash: vec![7_u8; 32]);
+    lost.ok(Kind::CreateToken(message!(CreateToken, token: token)));
+    let mut c = formed_at_level("prod", 2_000, FEATURE_LEVEL);
+    for piece in pieces(&lost.state) {
+        c.ok(piece);
+    }
+    let id = &drover_state::access::list_tokens(&lost.state, "")[0].id;
+    assert_eq!(c.state.token(id), None);
 }
 
 #[test]
