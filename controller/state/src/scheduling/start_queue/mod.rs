@@ -235,6 +235,12 @@ fn assign<'a>(
                             Text::obstacle(Obstacle::Unspecified, why)
                         ],
                     );
+                } else if let Some(later) = stalls.after_checks(&room.later, vm, situation.now_ms)
+                    && let Ok(Choice::Now(host) | Choice::Later(host)) =
+                        choose(&later, vm, situation.is_responsive)
+                {
+                    room.take(claim, &host, false);
+                    is_untouched = false;
                 } else if is_due {
                     let found = gathering(&room.later, vm, situation.now_ms, situation.is_responsive);
                     if let Gathering::Begin(host) = &found {

@@ -11,11 +11,13 @@ use drover_proto::v1::{
 use drover_proto::{ApiError, Code};
 use drover_state::evacuation::Planner;
 use drover_state::levels::{EVACUATIONS, POOL_STALLS};
+use drover_state::limits::BOOT_WAIT_MS;
 use drover_state::placement::{Purpose, select_host};
 use drover_state::start_queue::{Situation, Stalls, plan_with_stalls};
 use drover_state::{host_of, rows_visited};
 
 use crate::common::*;
+use crate::operations::conflict_samples::message;
 
 const HOSTS: [&str; 3] = ["host1", "host2", "host3"];
 
@@ -395,6 +397,49 @@ fn after_a_power_cut_a_vm_waits_until_ceph_answers_all_hosts() {
     assert!(world.c.vm("vm1").ordered_start);
     assert_eq!(next_start(&world, &["host3"]), Err(Code::PoolStalled));
     assert_eq!(next_start(&world, &[]).unwrap(), "host1");
+}
+
+#[test]
+fn a_vm_keeps_its_capacity_while_its_host_checks_the_ceph_pool() {
+    let mut world = with_vm1_on_ceph();
+    allow_stall_code(&mut world);
+    let memory_mib = HOST_MEMORY_MIB / 2 + 1;
+    world.c.ok(host_down("host2"));
+    world.c.ok(host_down("host3"));
+    world.c.ok(create_volume("data", "default", 1 << 20));
+    for (name, priority, volume) in [
+        ("low", VmPriority::Low, None),
+        ("high", VmPriority::High, Some("data")),
+    ] {
+        let spec = VmSpec {
+            memory_mib,
+            priority: priority.into(),
+            disks: Vec::from_iter(volume.map(|volume| message!(VmDisk, volume: volume))),
+            ..vm_spec(name)
+        };
+        world
+            .c
+            .ok(Kind::CreateVm(message!(CreateVm, spec: spec, start: true)));
+    }
+    world.set(&["host1"], Fault::PoolUnmounted);
+    let state = &world.c.state;
+    let starts = |reported: &[PoolStatus], after_ms| {
+        let situation = Situation {
+            now_ms: state.host("host1").unwrap().changed_ms + after_ms,
+            is_responsive: &|host| state.host_is_up(host),
+            problems: &BTreeMap::new(),
+            starts_max: 2,
+        };
+        let stalls = Stalls::new(state, |host| (host == "host1").then(|| reported.to_vec()));
+        plan_with_stalls(state, &situation, &stalls).starts.len()
+    };
+    assert_eq!(starts(&[], 0), 0);
+    assert_eq!(starts(&[], BOOT_WAIT_MS), 1, "the host never checks the pool");
+    assert_eq!(
+        starts(&[world.pools["host1"].clone()], 0),
+        1,
+        "the pool is broken"
+    );
 }
 
 #[test]
