@@ -11,6 +11,7 @@ use drover_proto::v1::{
 };
 use drover_proto::{ApiError, Code};
 use drover_state::State;
+use drover_state::trash_space::{Demand, for_removal};
 
 use super::changes::Change;
 use super::drain_start::DrainStart;
@@ -21,7 +22,7 @@ use super::observer::{
     AgentCall, FAST_INTERVAL, IDLE_INTERVAL, MAINTENANCE_INTERVAL, key_of, offering_hosts,
 };
 use super::reading::{Reading, stop_question};
-use super::removal_checks::{awaits_room, excess_bytes};
+use super::removal_checks::{awaits_room, trash_demand};
 use super::verdict::{SILENT, Verdict, judge, rival, waiting_for};
 use super::watch::{Watch, Watches, gating, records};
 use super::{removal, status};
@@ -270,8 +271,8 @@ impl Planner {
             && state.ceph().clusters.iter().any(awaits_flags)
     }
 
-    /// The bytes that the trash must give up in `pool`, so that the removal of a disk can begin.
-    pub(crate) fn bytes_wanted_in(&self, state: &State, pool: &str, now: Instant) -> u64 {
+    /// What the trash must give up in `pool`, so that the removal of a disk can begin.
+    pub(crate) fn demand_in(&self, state: &State, pool: &str, now: Instant) -> Demand {
         let managed = state.ceph().managed();
         let excess = managed
             .filter(|record| record.pools.iter().any(|own| own == pool))
@@ -283,11 +284,11 @@ impl Planner {
                     .fresh(state, record, now)?;
                 record
                     .osds()
-                    .filter(|osd| awaits_room(record, reading, osd))
-                    .filter_map(|osd| excess_bytes(record, reading, osd))
+                    .filter_map(|osd| trash_demand(record, reading, osd))
+                    .filter(|demand| !for_removal(state, pool, *demand, 1).is_empty())
                     .max()
             });
-        excess.unwrap_or(0)
+        excess.unwrap_or_default()
     }
 
     /// Whether every Ceph was surveyed at `since` or later. Requests the missing observations.

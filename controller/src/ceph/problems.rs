@@ -8,7 +8,7 @@ use drover_state::{State, trash_space};
 
 use super::reading::{Reading, with_disk};
 use super::removal::Obstacle;
-use super::removal_checks::{awaits_room, excess_bytes, remove_command, space_by_host};
+use super::removal_checks::{awaits_room, remove_command, space_by_host, trash_demand};
 use super::verdict::is_withdrawn;
 use super::watch::Watch;
 
@@ -155,6 +155,15 @@ fn remedy_for_down(state: &State, record: &CephCluster, daemon: &CephDaemon) -> 
     }
 }
 
+fn room_remedy(state: &State, record: &CephCluster, reading: &Reading, daemon: &CephDaemon) -> &'static str {
+    let demand = trash_demand(record, reading, daemon).unwrap_or_default();
+    let yields = |pool: &String| !trash_space::for_removal(state, pool, demand, 1).is_empty();
+    match record.pools.iter().any(yields) {
+        true => "wait while the trash gives its entries up",
+        false => "bring back or add a disk",
+    }
+}
+
 /// What a removal waits for, and the remedy.
 fn removal_progress(
     state: &State,
@@ -189,20 +198,13 @@ fn removal_progress(
                 "bring back or add disks until {COPIES} hosts have one, or keep this disk with `{command} --cancel`"
             ),
         ),
-        Some(Obstacle::Copying) if awaits_room(record, reading, daemon) => {
-            ("the other disks have too little room for its data", {
-                let can_yield = record
-                    .pools
-                    .iter()
-                    .any(|pool| trash_space::has_entries(state, pool))
-                    && excess_bytes(record, reading, daemon).is_some();
-                let first = match can_yield {
-                    true => "wait while the trash gives its entries up",
-                    false => "bring back or add a disk",
-                };
-                format!("{first}, or keep this disk with `{command} --cancel`")
-            })
-        }
+        Some(Obstacle::Copying) if awaits_room(record, reading, daemon) => (
+            "the other disks have too little room for its data",
+            format!(
+                "{}, or keep this disk with `{command} --cancel`",
+                room_remedy(state, record, reading, daemon)
+            ),
+        ),
         Some(Obstacle::Copying) => (
             "its data is not yet copied to other disks",
             format!("wait; the copies need free space and working disks on {COPIES} hosts"),

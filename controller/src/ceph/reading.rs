@@ -23,7 +23,7 @@ const GRACE_MAX: Duration = Duration::from_secs(600);
 /// Ceph's managers can answer from old statistics for ten seconds after the heartbeat grace.
 const STATISTICS_DELAY: Duration = Duration::from_secs(11);
 
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub(crate) struct Reading {
     /// Start of the call. Ceph's answer is at least this recent.
     pub(super) began: Instant,

@@ -8,6 +8,7 @@ use drover_proto::v1::{
     SideEffectKind,
 };
 use drover_proto::{ApiError, Code};
+use drover_state::trash_space::Demand;
 
 use super::reading::{Reading, destroy_question, with_host};
 
@@ -142,6 +143,12 @@ fn lack_of_room(
     })
 }
 
+/// Whether less data in the pools would allow the removal of `daemon`, which is refused now.
+pub(crate) fn is_too_full(record: &CephCluster, reading: &Reading, daemon: &CephDaemon) -> bool {
+    lack_of_room(record, reading, daemon, 0).is_some()
+        && lack_of_room(record, reading, daemon, u64::MAX).is_none()
+}
+
 /// Whether a leaving disk must not be marked out yet. Its request may have been accepted only because the trash can free
 /// the missing space.
 pub(super) fn awaits_room(record: &CephCluster, reading: &Reading, daemon: &CephDaemon) -> bool {
@@ -151,9 +158,18 @@ pub(super) fn awaits_room(record: &CephCluster, reading: &Reading, daemon: &Ceph
         && lack_of_room(record, reading, daemon, 0).is_some()
 }
 
+/// What the trash must give up so that the removal of `daemon` can begin.
+pub(super) fn trash_demand(record: &CephCluster, reading: &Reading, daemon: &CephDaemon) -> Option<Demand> {
+    let bytes = excess_bytes(record, reading, daemon)?;
+    awaits_room(record, reading, daemon).then_some(Demand {
+        bytes,
+        last_entry: daemon.last_trash_entry,
+    })
+}
+
 /// The bytes that the pools must lose so that the other disks have room for the data of `daemon`. `None` if they have it,
 /// or if a disk is down, which may return with the missing room.
-pub(super) fn excess_bytes(record: &CephCluster, reading: &Reading, daemon: &CephDaemon) -> Option<u64> {
+fn excess_bytes(record: &CephCluster, reading: &Reading, daemon: &CephDaemon) -> Option<u64> {
     let is_away =
         |osd: &CephDaemon| osd.id != daemon.id && !osd.is_leaving() && reading.is_up(osd) == Some(false);
     if record.osds().any(is_away) {

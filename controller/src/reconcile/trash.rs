@@ -13,7 +13,8 @@ use std::time::{Duration, Instant};
 use drover_proto::trash::missing_bytes;
 use drover_proto::v1::command::Kind;
 use drover_proto::v1::{PoolStatus, TrimTrash};
-use drover_state::{State, trash_space};
+use drover_state::State;
+use drover_state::trash_space::{self, Demand};
 
 use super::{Clock, Reconciler};
 use crate::leader::memory::LeaderMemory;
@@ -48,8 +49,8 @@ impl History {
         }
     }
 
-    /// The entries to give up now. The removal of a disk from Ceph waits for `wanted_bytes`.
-    fn plan(&mut self, state: &State, pool: &PoolStatus, wanted_bytes: u64, now: Instant) -> Vec<u64> {
+    /// The entries to give up now. The removal of a disk from Ceph waits for `demand`.
+    fn plan(&mut self, state: &State, pool: &PoolStatus, demand: Demand, now: Instant) -> Vec<u64> {
         if pool.free_bytes != self.free_bytes || now >= self.last_loss.1 + MEASUREMENT_TIME {
             self.last_loss = (self.free_bytes.saturating_sub(pool.free_bytes), now);
             self.free_bytes = pool.free_bytes;
@@ -67,9 +68,12 @@ impl History {
             }
         }
         // Space must be free before the guests have written for another measurement and a removal.
-        let missing_bytes = missing_bytes(pool, self.last_loss.0.saturating_mul(2)).max(wanted_bytes);
+        let missing_bytes = missing_bytes(pool, self.last_loss.0.saturating_mul(2));
         let count_min = self.round.as_ref().map_or(1, |round| 2 * round.data.len());
-        let chosen = trash_space::for_space(state, pool, missing_bytes, count_min);
+        let chosen = match missing_bytes {
+            0 => trash_space::for_removal(state, &pool.name, demand, count_min),
+            _ => trash_space::for_space(state, pool, missing_bytes, count_min),
+        };
         self.round = (!chosen.is_empty()).then(|| Round {
             data: chosen
                 .iter()
@@ -120,18 +124,18 @@ impl Reconciler for Trash {
             .fullest_reports(state, |pool| trash_space::has_entries(state, pool));
         self.pools.retain(|name, _| reports.contains_key(name));
         for (name, pool) in reports {
-            let wanted_bytes = self
+            let demand = self
                 .memory
                 .ceph
                 .planner
                 .lock()
-                .bytes_wanted_in(state, &name, now.instant);
+                .demand_in(state, &name, now.instant);
             let history = self
                 .pools
                 .entry(name)
                 .or_insert_with(|| History::new(&pool, now.instant));
             trim.for_space
-                .extend(history.plan(state, &pool, wanted_bytes, now.instant));
+                .extend(history.plan(state, &pool, demand, now.instant));
         }
         Vec::from_iter((trim != TrimTrash::default()).then_some(Kind::TrimTrash(trim)))
     }
@@ -173,8 +177,13 @@ mod tests {
             ..PoolStatus::default()
         };
         let mut history = History::new(&pool, now);
-        assert!(history.plan(&state, &pool, 0, now).is_empty());
-        assert_eq!(history.plan(&state, &pool, 501 * GIB, now).len(), 2);
+        assert!(history.plan(&state, &pool, Demand::default(), now).is_empty());
+        let given_up = |last_entry| {
+            let bytes = 501 * GIB;
+            History::new(&pool, now).plan(&state, &pool, Demand { bytes, last_entry }, now)
+        };
+        assert_eq!(given_up(3), [1, 2]);
+        assert_eq!(given_up(1), [1], "later deletions can still be undone");
     }
 
     #[test]
@@ -188,7 +197,7 @@ mod tests {
         let start = Instant::now();
         let at = |measurements: u32| start + MEASUREMENT_TIME * measurements;
         let mut history = History::new(&pool, start);
-        let for_space = history.plan(&state, &pool, 0, start);
+        let for_space = history.plan(&state, &pool, Demand::default(), start);
         assert_eq!(for_space, [1]);
         let (volume, content_id) = trash_space::data_of(&state, 1).unwrap();
         apply(
@@ -198,7 +207,7 @@ mod tests {
                 expired: Vec::new(),
             }),
         );
-        assert!(history.plan(&state, &pool, 0, at(1)).is_empty());
+        assert!(history.plan(&state, &pool, Demand::default(), at(1)).is_empty());
 
         let removed = ReportSnapshotRequest {
             host: "host1".into(),
@@ -212,7 +221,7 @@ mod tests {
             ..ReportSnapshotRequest::default()
         };
         apply(&mut state, Kind::ReportSnapshot(removed));
-        assert!(history.plan(&state, &pool, 0, at(1)).is_empty());
-        assert_eq!(history.plan(&state, &pool, 0, at(2)), [2, 3]);
+        assert!(history.plan(&state, &pool, Demand::default(), at(1)).is_empty());
+        assert_eq!(history.plan(&state, &pool, Demand::default(), at(2)), [2, 3]);
     }
 }

@@ -31,7 +31,7 @@ pub(super) const STATUS_LEVEL: Since = Since::new("ceph", CEPH_ON_HOSTS);
 pub(super) const READ_WAIT: Duration = Duration::from_secs(4);
 /// How long a removal waits for Ceph. It covers one lost agent and a manager that hangs.
 pub(super) const REMOVAL_WAIT: Duration = Duration::from_secs(15);
-/// The removal of a disk first measures the trash.
+/// The removal of a disk may also measure the trash.
 pub(super) const DISK_REMOVAL_WAIT: Duration = REMOVAL_WAIT.saturating_add(trash::MEASUREMENT_WAIT);
 /// Maximum age of an observation that serves a status without a new call.
 const STATUS_AGE_MAX: Duration = Duration::from_secs(2);
@@ -106,24 +106,36 @@ pub(super) async fn join(call: Call, mut request: JoinCephRequest) -> Result<Joi
     }))
 }
 
-/// Runs `check` on a new observation, which also tells whether `osds` are safe to destroy.
-async fn check_removal(
+/// A new observation, which also tells whether `osds` are safe to destroy.
+async fn read_for_removal(
     call: &Call,
     record: &CephCluster,
     osds: &[&CephDaemon],
-    check: impl Fn(&Reading) -> Result<(), ApiError>,
-) -> Result<(), ApiError> {
+) -> Result<Reading, ApiError> {
     let (question, since) = (destroy_question(osds), Instant::now());
-    let checked = wait_for(call, REMOVAL_WAIT, |planner, state, _| {
+    let read = wait_for(call, REMOVAL_WAIT, |planner, state, _| {
         Some(
             planner
                 .poll_reading(state, record, question.clone(), since)?
-                .and_then(&check),
+                .cloned(),
         )
     });
-    checked
-        .await?
+    read.await?
         .unwrap_or_else(|| Err(timed_out(Code::CephUnavailable, REMOVAL_WAIT)))
+}
+
+async fn check_disk(
+    call: &Call,
+    record: &CephCluster,
+    osd: &CephDaemon,
+    request: &RemoveCephDiskRequest,
+) -> Result<(), ApiError> {
+    let reading = read_for_removal(call, record, &[osd]).await?;
+    let lacks_room = !request.lost && removal_checks::is_too_full(record, &reading, osd);
+    let trash = trash::measure(call, if lacks_room { &record.pools } else { &[] }).await;
+    let effect = removal_checks::check_disk(record, &reading, osd, request, trash)?;
+    call.add_side_effects(effect.as_slice());
+    Ok(())
 }
 
 /// Proposes a removal unless `checked` has refused it. `if_silent` is the remedy for a Ceph that does not answer.
@@ -156,14 +168,7 @@ pub(super) async fn remove_disk(
     });
     let checked = match found {
         Ok((osd, record)) if removal_checks::needs_check(&record, &osd, &request) => {
-            let pools = if request.lost { &[] } else { &record.pools[..] };
-            let trash = trash::measure(&call, pools).await;
-            let check = |reading: &Reading| {
-                let effect = removal_checks::check_disk(&record, reading, &osd, &request, trash)?;
-                call.add_side_effects(effect.as_slice());
-                Ok(())
-            };
-            check_removal(&call, &record, &[&osd], check).await
+            check_disk(&call, &record, &osd, &request).await
         }
         other => other.map(drop),
     };
@@ -189,8 +194,8 @@ pub(super) async fn remove_host(call: Call, mut request: RemoveHostRequest) -> R
     let mut checked = Ok(());
     if let Some(record) = &gating {
         let osds = removal_checks::osds_lost_with(record, host);
-        let check = |reading: &Reading| removal_checks::check_host(record, reading, host);
-        checked = check_removal(&call, record, &osds, check).await;
+        let reading = read_for_removal(&call, record, &osds).await;
+        checked = reading.and_then(|reading| removal_checks::check_host(record, &reading, host));
     }
     let if_silent = "see `ctl ceph status`, or remove the host regardless with --ignore-ceph";
     propose_checked(&call, &request_id, Kind::RemoveHost(request), checked, if_silent).await

@@ -1,10 +1,7 @@
 //! Warns when the trash will not keep the data that a change has given it.
 
-use std::time::Instant;
-
 use drover_proto::trash::missing_bytes;
 use drover_proto::v1::{CommandResponse, SideEffect, SideEffectAudience, SideEffectKind};
-use drover_state::State;
 use drover_state::trash_space::REPLACED_DATA_IS_TRASHED;
 
 use crate::api::Shared;
@@ -15,14 +12,7 @@ pub(crate) fn shortage_warning(api: &Shared, response: &CommandResponse) -> Opti
         let reports = api
             .consensus
             .read(|state| api.memory.leases.fullest_reports(state, |name| name == pool));
-        let wanted_bytes = |state: &State| {
-            api.memory
-                .ceph
-                .planner
-                .lock()
-                .bytes_wanted_in(state, pool, Instant::now())
-        };
-        reports.values().any(|report| missing_bytes(report, 0) > 0) || api.consensus.read(wanted_bytes) > 0
+        reports.values().any(|report| missing_bytes(report, 0) > 0)
     };
     let effect = match response
         .volume

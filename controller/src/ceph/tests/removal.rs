@@ -8,7 +8,7 @@ use drover_proto::{ApiError, Code};
 use drover_state::levels::TRASH;
 
 use super::world::{World, assert_contains, new_osd};
-use crate::ceph::removal_checks::{check_disk, check_host};
+use crate::ceph::removal_checks::{check_disk, check_host, is_too_full};
 use crate::ceph::{Planner, Reading, destroy_question};
 use crate::reconcile::tests_support::trash_used_volume;
 
@@ -90,6 +90,16 @@ fn the_trash_yields_to_a_removal_that_waits_until_the_room_is_there() {
     }
     assert_contains(&world.disk_refusal(""), "would be 90 % full");
 
+    let needs_trash = |world: &mut World| {
+        let refusal = world.refusal(|record, reading, osd| match is_too_full(record, reading, osd) {
+            true => Err(ApiError::new(Code::CephUnsafe, "full")),
+            false => Ok(()),
+        });
+        refusal == "full"
+    };
+    assert!(needs_trash(&mut world));
+    assert!(!needs_trash(&mut World::managed()), "too few hosts remain");
+
     let pool = world.record().pools[0].clone();
     trash_used_volume(&mut world.state, "old", &pool, 20 * MIB);
     let too_little = world.refusal(|record, reading, osd| {
@@ -103,7 +113,7 @@ fn the_trash_yields_to_a_removal_that_waits_until_the_room_is_there() {
         Ok(())
     });
     assert_eq!(refusal, "");
-    let wanted_bytes = |world: &World| world.planner.bytes_wanted_in(&world.state, &pool, world.now);
+    let wanted_bytes = |world: &World| world.planner.demand_in(&world.state, &pool, world.now).bytes;
     assert_eq!(wanted_bytes(&world), 0);
 
     world.apply(Kind::RemoveCephDisk(request("")));
@@ -125,6 +135,8 @@ fn the_trash_yields_to_a_removal_that_waits_until_the_room_is_there() {
     world.run(15);
     let for_space = vec![1];
     world.apply(Kind::TrimTrash(message!(TrimTrash, for_space: for_space)));
+    trash_used_volume(&mut world.state, "later", &pool, 20 * MIB);
+    world.apply(Kind::RemoveCephDisk(request("")));
     assert_contains(&remedy(&mut world), "bring back or add a disk");
     for osd in &mut world.map.osds {
         osd.used_bytes = 70 * MIB;

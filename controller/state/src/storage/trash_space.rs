@@ -74,6 +74,22 @@ pub fn for_space(state: &State, pool: &PoolStatus, missing_bytes: u64, count_min
     choose(entries, missing_bytes, count_min)
 }
 
+/// What the removal of a Ceph disk asks of the trash.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Demand {
+    /// The space that it waits for.
+    pub bytes: u64,
+    /// See `CephDaemon.last_trash_entry`.
+    pub last_entry: u64,
+}
+
+/// Like [`for_space`], for the removal of a Ceph disk.
+pub fn for_removal(state: &State, pool: &str, demand: Demand, count_min: usize) -> Vec<u64> {
+    let mut entries = with_data(state, pool);
+    entries.retain(|entry| demand.bytes > 0 && entry.number <= demand.last_entry);
+    choose(entries, demand.bytes, count_min)
+}
+
 /// The entries whose removal frees space in the pool, oldest first.
 pub(crate) fn with_data<'a>(state: &'a State, pool: &str) -> Vec<&'a StoredTrashEntry> {
     let entries = state.trash.find(TrashBy::Pool, pool);

@@ -114,7 +114,11 @@ impl CephPool {
         for content in &request.contents {
             match (Instant::now() < deadline).then(|| freeable_bytes(content)) {
                 Some(Ok(bytes)) => measured.freeable_bytes += bytes,
-                _ => measured.is_partial = true,
+                Some(Err(error)) => {
+                    tracing::warn!(volume = content.stored_name, %error, "cannot measure a trash entry");
+                    measured.is_partial = true;
+                }
+                None => measured.is_partial = true,
             }
         }
         Ok(measured)

@@ -196,6 +196,7 @@ fn merged(known: &CephDaemon, asked: CephDaemon) -> Result<CephDaemon, ApiError>
         lost: false,
         abandon_data: false,
         reported_down: known.reported_down,
+        last_trash_entry: 0,
         ..asked
     };
     let missing = match record.is_osd() {

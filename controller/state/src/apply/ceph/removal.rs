@@ -13,7 +13,7 @@ use crate::state::State;
 /// Puts the daemon into a phase in which it is not being removed.
 fn keep(daemon: &mut CephDaemon, phase: CephPhase) {
     daemon.set_phase(phase);
-    (daemon.lost, daemon.abandon_data) = (false, false);
+    (daemon.lost, daemon.abandon_data, daemon.last_trash_entry) = (false, false, 0);
 }
 
 fn flagged_names(cluster: &CephCluster) -> String {
@@ -86,6 +86,9 @@ impl Tx<'_> {
             }
         } else if disk.phase() != CephPhase::Purging {
             check_removable(self.state, known)?;
+            if !disk.is_leaving() || disk.lost != asked.lost {
+                disk.last_trash_entry = self.state.last_trash_entry;
+            }
             disk.set_phase(CephPhase::Leaving);
             (disk.lost, disk.abandon_data) = (asked.lost, asked.abandon_data);
         }
