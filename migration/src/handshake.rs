@@ -30,7 +30,8 @@ pub mod feature {
     pub const EARLY_STATE: u32 = 1 << 15;
     /// A post-copy continues on a new control channel if the first one breaks.
     pub const RECONNECT: u32 = 128;
-    /// The missing pages of a post-copy are named in `Discard` frames, most of them before the pause.
+    /// The missing pages of a post-copy are named in `Discard` frames, most of them before the pause. VMMs of 0.3.0
+    /// do that only if the bit is set; this build always does.
     pub const EARLY_DISCARD: u32 = 256;
     /// Post-copy and the features that extend it.
     pub const ALL_POST_COPY: u32 = POST_COPY | RECONNECT | EARLY_DISCARD;

@@ -18,8 +18,6 @@
 //! The target does not wait for an answer before its next request. Faulting pages have requests of their own, which go
 //! first. Their neighbours follow as far as the window allows (see `window`).
 //!
-//! Without the feature `EARLY_DISCARD` the whole set comes after the pause, in `Missing` frames.
-//!
 //! A page of the missing set is first *missing*, then *requested*, and leaves the set when it is placed. It is placed
 //! whole and only where memory has no page yet ([`PostCopyVm::place_pages`]), so a page that arrives twice, on the
 //! control channel and on a page stream, does no harm even if the guest has written to it in between. The source
@@ -86,16 +84,9 @@ const REST_PAGES_MIN: usize = 256;
 /// A VM that can run before all its pages are there. `place_pages` and `place_zeros` are called from several threads
 /// at the same time.
 pub trait PostCopyVm: Sync {
-    /// Discards the pages of `missing`. After the return, an access to a page that memory does not hold blocks until
-    /// the page is placed. A further call adds its pages. The set may be shorter than the guest's memory.
-    fn register_missing(&self, missing: &PageSet) -> Result<(), ApiError>;
-    /// As `register_missing`, for ascending runs, in a time that does not depend on the size of the guest. After the
-    /// first call pages are written only by `place_pages` and `place_zeros`.
-    fn discard(&self, runs: &[Run]) -> Result<(), ApiError> {
-        let mut missing = PageSet::empty(runs.last().map_or(0, |run| run.end()));
-        runs.iter().for_each(|run| missing.insert(*run));
-        self.register_missing(&missing)
-    }
+    /// Discards these ascending runs, in a time that does not depend on the size of the guest. After the first call, an
+    /// access to a page that memory does not hold blocks until `place_pages` or `place_zeros` has written it.
+    fn discard(&self, runs: &[Run]) -> Result<(), ApiError>;
     /// Adds new page faults to `pages`. Waits for one, but no longer than `wait`.
     fn faults(&self, wait: Duration, pages: &mut Vec<u64>) -> Result<(), ApiError>;
     /// Places whole pages from `first` on, all of one region, except where memory already has one; wakes the threads
@@ -123,18 +114,6 @@ pub fn unavailable() -> ApiError {
         Code::PostCopyUnavailable,
         "this VMM cannot receive a VM by post-copy",
     )
-}
-
-/// Encodes `set` as `Missing` messages.
-pub fn encode_missing(set: &PageSet) -> impl Iterator<Item = Missing> {
-    set.words
-        .chunks(WORDS_MAX)
-        .zip((0..).step_by(WORDS_MAX * 64))
-        .filter(|(words, _)| words.iter().any(|word| *word != 0))
-        .map(|(words, first)| Missing {
-            first,
-            bitmap: words.iter().flat_map(|word| word.to_le_bytes()).collect(),
-        })
 }
 
 /// Adds `dirty` to `missing`, which is at least as long, in one pass. Returns the newly added pages as messages, and
@@ -171,8 +150,7 @@ pub(crate) fn add_missing(missing: &mut PageSet, dirty: &PageSet) -> (Vec<Missin
 
 /// The pages that a message of the peer declares, for a guest of `total` pages.
 pub(crate) fn missing_runs(missing: &Missing, total: u64) -> Result<Vec<Run>, ApiError> {
-    // Decoding into a zero-sized set only validates the message.
-    decode_missing(missing, total, &mut PageSet::default())?;
+    check_missing(missing, total)?;
     let (chunks, _) = missing.bitmap.as_chunks::<8>();
     let words = chunks.iter().map(|chunk| u64::from_le_bytes(*chunk)).collect();
     let mut runs = PageSet { words }.take_runs(&mut 0, u64::MAX);
@@ -180,8 +158,7 @@ pub(crate) fn missing_runs(missing: &Missing, total: u64) -> Result<Vec<Run>, Ap
     Ok(runs)
 }
 
-/// Adds the pages in the peer's message to `set`. `total` is the guest's number of pages.
-pub fn decode_missing(missing: &Missing, total: u64, set: &mut PageSet) -> Result<(), ApiError> {
+fn check_missing(missing: &Missing, total: u64) -> Result<(), ApiError> {
     let (chunks, rest) = missing.bitmap.as_chunks::<8>();
     let is_valid =
         rest.is_empty() && missing.bitmap.len() <= MISSING_BYTES_MAX && missing.first.is_multiple_of(64);
@@ -205,12 +182,6 @@ pub fn decode_missing(missing: &Missing, total: u64, set: &mut PageSet) -> Resul
             return Err(bad_frame(format!(
                 "the bitmap of missing pages from page {first} exceeds the guest's {total} pages"
             )));
-        }
-        let slot = usize::try_from(first / 64)
-            .ok()
-            .and_then(|at| set.words.get_mut(at));
-        if let Some(slot) = slot {
-            *slot |= word;
         }
     }
     Ok(())

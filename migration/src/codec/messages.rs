@@ -351,9 +351,7 @@ pub enum Message {
     Join(Join),
     /// Source: a stream's part of a round ends.
     StreamEnd(StreamEnd),
-    /// Source: pages that the target is missing.
-    Missing(Missing),
-    /// Source: more pages that the target is missing, and discards at once.
+    /// Source: pages that the target is missing, and discards at once.
     Discard(Missing),
     /// Target: asks for missing pages.
     PageRequest(PageRequest),
@@ -385,7 +383,6 @@ impl Message {
             Self::Cancel(_) => Kind::Cancel,
             Self::Join(_) => Kind::Join,
             Self::StreamEnd(_) => Kind::StreamEnd,
-            Self::Missing(_) => Kind::Missing,
             Self::Discard(_) => Kind::Discard,
             Self::PageRequest(_) => Kind::PageRequest,
             Self::PageAnswer(_) => Kind::PageAnswer,
@@ -409,7 +406,6 @@ impl Message {
             Kind::Cancel => Cancel::decode(payload).map(Self::Cancel),
             Kind::Join => Join::decode(payload).map(Self::Join),
             Kind::StreamEnd => StreamEnd::decode(payload).map(Self::StreamEnd),
-            Kind::Missing => Missing::decode(payload).map(Self::Missing),
             Kind::Discard => Missing::decode(payload).map(Self::Discard),
             Kind::PageRequest => PageRequest::decode(payload).map(Self::PageRequest),
             Kind::PageAnswer => PageAnswer::decode(payload).map(Self::PageAnswer),

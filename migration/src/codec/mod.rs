@@ -93,15 +93,13 @@ pub enum Kind {
     StreamEnd = 12,
     /// Source: pages whose content the checksum excludes. Only on streams with their own integrity check.
     PagesWithoutCrc = 13,
-    /// Source: pages that the target is missing when the source is paused.
-    Missing = 14,
     /// Target: pages that its guest waits for.
     PageRequest = 15,
     /// Source: the requested pages have been sent.
     PageAnswer = 16,
     /// Target: it has all pages.
     Complete = 17,
-    /// Source: pages that it will send only by post-copy. Only if the target supports it.
+    /// Source: pages that it will send only by post-copy.
     Discard = 18,
     /// Source: pages with content, compressed. Only if the target supports the method.
     CompressedPages = 20,
@@ -120,7 +118,7 @@ pub enum Kind {
 }
 
 impl Kind {
-    const ALL: [Self; 25] = [
+    const ALL: [Self; 24] = [
         Self::Hello,
         Self::HelloAck,
         Self::Pages,
@@ -134,7 +132,6 @@ impl Kind {
         Self::Join,
         Self::StreamEnd,
         Self::PagesWithoutCrc,
-        Self::Missing,
         Self::PageRequest,
         Self::PageAnswer,
         Self::Complete,
@@ -321,7 +318,7 @@ pub fn encode(message: &Message, sequence: u64, out: &mut Vec<u8>) -> Result<(),
         Message::Cancel(body) => body.encode(out).expect(full),
         Message::Join(body) => body.encode(out).expect(full),
         Message::StreamEnd(body) => body.encode(out).expect(full),
-        Message::Missing(body) | Message::Discard(body) => body.encode(out).expect(full),
+        Message::Discard(body) => body.encode(out).expect(full),
         Message::PageRequest(body) => body.encode(out).expect(full),
         Message::PageAnswer(body) => body.encode(out).expect(full),
         Message::Complete(body) => body.encode(out).expect(full),

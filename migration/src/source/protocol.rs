@@ -280,7 +280,7 @@ impl SourceProtocol {
             (State::RefreshingDirty, Event::DirtyFetched(dirty)) => self.on_dirty_refreshed(now, dirty),
             (State::Pausing, Event::Paused { took, flush }) => self.on_paused(now, took, flush),
             (State::FetchingOutdated | State::FinalDirtyLog, Event::DirtyFetched(dirty))
-                if self.discards_early() =>
+                if self.post_copy =>
             {
                 self.on_outdated_fetched(now, dirty)
             }
@@ -379,7 +379,6 @@ impl SourceProtocol {
             self.post_copy_unavailable = Some(why);
         }
         self.config.intent.post_copy &= can_post_copy;
-        self.discards = discard::Discards::new(agreed.features);
         self.link = reconnect::Link::new(agreed.features, &ack.token);
         let mut actions = Vec::new();
         if agreed.features & feature::ENCODED != 0 {
@@ -443,25 +442,10 @@ impl SourceProtocol {
 
     /// After the pause, sends all pending pages, or in a post-copy only their page numbers.
     fn send_final_pages(&mut self, now: Duration) -> Vec<Action> {
-        if !self.post_copy {
-            return self.begin_round(now);
+        match self.post_copy {
+            true => self.send_discards(now, &PageSet::default()),
+            false => self.begin_round(now),
         }
-        if self.discards_early() {
-            return self.send_discards(now, &PageSet::default());
-        }
-        if !self.in_round {
-            self.open_round(now);
-        }
-        self.state = State::SendingMissingSet;
-        self.missing = self.queue.take_all();
-        self.missing_count = self.missing.count();
-        let declared = post_copy::encode_missing(&self.missing).map(Message::Missing);
-        let mut actions: Vec<Action> = declared.map(Action::Send).collect();
-        actions.push(Action::EndStreams {
-            round: self.round,
-            last: false,
-        });
-        actions
     }
 
     fn send_requested(&mut self, pages: &[u64]) -> Vec<Action> {

@@ -40,15 +40,6 @@ impl Coverage {
             self.arrived = PageSet::default();
         }
     }
-
-    /// Number of pages that have never arrived and are not in `later`, a set of the guest's size.
-    pub fn absent_except(&self, later: &PageSet) -> u64 {
-        let words = later.words.iter().zip(&self.arrived.words);
-        let promised: u64 = words
-            .map(|(later, arrived)| u64::from((later & !arrived).count_ones()))
-            .sum();
-        self.absent - promised
-    }
 }
 
 #[cfg(test)]
@@ -69,17 +60,5 @@ mod tests {
         coverage.insert(Run { first: 0, count: 200 });
         assert_eq!(coverage.absent(), 0);
         assert!(coverage.contains(199) && coverage.arrived.words.is_empty());
-        assert_eq!(coverage.absent_except(&PageSet::full(200)), 0);
-    }
-
-    #[test]
-    fn absent_except_ignores_pages_that_have_arrived() {
-        let (mut coverage, mut later) = (Coverage::new(200), PageSet::empty(200));
-        coverage.insert(Run { first: 0, count: 100 });
-        later.insert(Run {
-            first: 50,
-            count: 147,
-        });
-        assert_eq!(coverage.absent_except(&later), 3);
     }
 }

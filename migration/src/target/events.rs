@@ -6,7 +6,7 @@ use drover_proto::ApiError;
 use drover_proto::v1::{Progress, Receipt};
 
 use crate::codec::{CompressedPages, Deltas, Frame, Message, PageList, Runs};
-use crate::pages::{PageSet, Run};
+use crate::pages::Run;
 use crate::stream_auth::StreamAuth;
 
 /// An input to the target's state machine.
@@ -73,8 +73,8 @@ pub enum Action<'a> {
     Restore(Vec<u8>),
     /// Post-copy: discard these pages, and block every access to them.
     Discard(Vec<Run>),
-    /// Post-copy: discard the remaining missing pages, and start handling page faults → `MissingRegistered`.
-    RegisterMissing(PageSet),
+    /// Post-copy: start handling page faults → `MissingRegistered`.
+    RegisterMissing,
     /// Post-copy: close the control channel. Nothing is read until `Reconnected`.
     HangUp,
     /// Post-copy: place the pages that memory does not have yet → `Placed`.

@@ -38,7 +38,7 @@ use streams::{ControlMonitor, DecodeBuffers, PageReceivers};
 use crate::codec::{Frame, Message};
 use crate::control::Control;
 use crate::handshake::{Expected, TOKEN_BYTES, VERSIONS};
-use crate::pages::{Layout, PageSet, RegionEnds};
+use crate::pages::{Layout, RegionEnds};
 use crate::post_copy::{FaultAction, RECONNECT_TIMEOUT};
 use crate::transport::{FramedStream, Stream, StreamError};
 use crate::vm::TargetVm;
@@ -304,9 +304,9 @@ where
                     Err(fault) => Some(Event::ConnectionFailed(fault)),
                 };
             }
-            Action::RegisterMissing(missing) => {
+            Action::RegisterMissing => {
                 return Some(
-                    self.register_missing(&missing)
+                    self.register_missing()
                         .map_or_else(Event::VmFailed, |()| Event::MissingRegistered),
                 );
             }

@@ -21,7 +21,7 @@ use drover_proto::{ApiError, Code};
 use super::events::{Action, Event, ReadyVm};
 use super::protocol::TargetProtocol;
 use super::streams::PageReceivers;
-use super::{Driver, FaultAction, PageSet};
+use super::{Driver, FaultAction};
 use crate::codec::{Message, PageRequest, Runs};
 use crate::pages::PAGE_SIZE;
 use crate::post_copy::{MissingPages, PostCopyVm, TIMEOUT_FACTOR};
@@ -43,8 +43,8 @@ where
     S: Stream + 'env,
     A: FnOnce(&StreamAuth) -> Result<Vec<S>, ApiError>,
 {
-    /// Discards the missing pages, and starts the thread that handles faults on them.
-    pub(super) fn register_missing(&mut self, missing: &PageSet) -> Result<(), ApiError> {
+    /// Starts the thread that handles faults on the missing pages.
+    pub(super) fn register_missing(&mut self) -> Result<(), ApiError> {
         let streams = self.streams;
         let wakeup = Wakeup::new().map_err(|error| {
             ApiError::new(
@@ -53,7 +53,8 @@ where
             )
         })?;
         let wakeup = streams.wakeup.get_or_init(|| wakeup);
-        streams.post_copy()?.register_missing(missing)?;
+        // The source has sent no Discard frame if no page is missing.
+        streams.post_copy()?.discard(&[])?;
         let thread = Builder::new().name("faults".to_owned());
         thread
             .spawn_scoped(self.scope, move || streams.handle_faults(wakeup))

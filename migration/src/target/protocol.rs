@@ -37,7 +37,7 @@ use crate::digest::{Totals, digest};
 use crate::handshake::{self, Expected, Negotiated, feature};
 use crate::meter;
 use crate::pages::{PAGE_SIZE, PageSet};
-use crate::post_copy::{self, FaultAction, MissingPages};
+use crate::post_copy::{FaultAction, MissingPages};
 use crate::stream_auth::StreamAuth;
 use crate::target::coverage::Coverage;
 use crate::target::events::{Action, Event, ReadyVm};
@@ -59,7 +59,7 @@ enum State {
     Waiting,
     Adopting,
     Receiving,
-    /// The missing pages are being discarded.
+    /// The handling of page faults is being started.
     RegisteringMissing,
     AwaitingDevices,
     Restoring,
@@ -96,8 +96,6 @@ pub struct TargetProtocol {
     done: Option<ReadyVm>,
     digest: [u8; 32],
     /// The pages that the source has declared missing so far.
-    missing: Option<PageSet>,
-    /// Used instead of `missing` if the source lists the missing pages in `Discard` frames.
     discarded: Option<MissingPages>,
     link: reconnect::Link,
     /// The pages that are still missing. Set once the whole missing set is known and discarded.
@@ -134,7 +132,6 @@ impl TargetProtocol {
             times: SwitchoverTimes::default(),
             done: None,
             digest: [0; 32],
-            missing: None,
             discarded: None,
             link: reconnect::Link::default(),
             missing_pages: None,
@@ -234,14 +231,6 @@ impl TargetProtocol {
             }
             (State::Receiving, frame) if self.pages_on_control_channel() && is_memory(&frame) => {
                 self.memory(now, frame, bytes)
-            }
-            (State::Receiving, Frame::Message(Message::Missing(missing)))
-                if self.has_feature(feature::POST_COPY) && self.discarded.is_none() =>
-            {
-                let (total, set) = (self.total_pages, &mut self.missing);
-                let set = set.get_or_insert_with(|| PageSet::empty(total));
-                post_copy::decode_missing(&missing, total, set)?;
-                Ok(Vec::new())
             }
             (State::Receiving, Frame::Message(Message::Discard(pages))) => self.discard(now, &pages),
             (State::Receiving, Frame::Message(Message::RoundEnd(end))) => self.end_round(now, end),
@@ -506,11 +495,10 @@ impl TargetProtocol {
     }
 
     fn on_missing_registered<'a>(&mut self, now: Duration) -> Vec<Action<'a>> {
-        let missing = self.missing.take().unwrap_or_default();
         let mut missing_pages = self
             .discarded
             .take()
-            .unwrap_or_else(|| MissingPages::new(now, missing));
+            .unwrap_or_else(|| MissingPages::new(now, PageSet::empty(self.total_pages)));
         missing_pages.restart_keepalive(now);
         self.missing_pages = Some(missing_pages);
         self.state = State::AwaitingDevices;
@@ -566,7 +554,7 @@ impl TargetProtocol {
         }
         let declared = match &self.discarded {
             Some(discarded) if post_copy => discarded.left(),
-            _ => self.missing.as_ref().map_or(0, PageSet::count),
+            _ => 0,
         };
         if end.post_copy != post_copy || end.missing != declared {
             return Err(ApiError::new(
@@ -577,10 +565,7 @@ impl TargetProtocol {
                 ),
             ));
         }
-        let absent = match &self.missing {
-            Some(missing) if post_copy => self.covered.absent_except(missing),
-            _ => self.covered.absent(),
-        };
+        let absent = self.covered.absent();
         if end.last && absent > 0 {
             return Err(ApiError::new(
                 Code::DigestMismatch,
@@ -594,15 +579,8 @@ impl TargetProtocol {
         self.totals.pages += end.pages;
         self.totals.zero_pages += end.zero_pages;
         if post_copy {
-            // Use a zero-sized set if `Discard` frames have already discarded all missing pages.
-            let total = if self.discarded.is_some() {
-                0
-            } else {
-                self.total_pages
-            };
-            let missing = self.missing.get_or_insert_with(|| PageSet::empty(total));
             self.state = State::RegisteringMissing;
-            return Ok(vec![Action::RegisterMissing(missing.clone())]);
+            return Ok(vec![Action::RegisterMissing]);
         }
         let ack = Action::Send(Message::RoundAck(RoundAck { round: end.round }));
         if end.last {

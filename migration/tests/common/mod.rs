@@ -448,14 +448,14 @@ impl FakeVm {
 }
 
 impl PostCopyVm for FakeVm {
-    fn register_missing(&self, missing: &PageSet) -> Result<(), ApiError> {
+    fn discard(&self, runs: &[Run]) -> Result<(), ApiError> {
         let mut inner = self.lock();
         inner.armed = true;
-        let last = missing.runs().last().map(|run| run.end() - 1);
+        let last = runs.last().map(|run| run.end() - 1);
         inner.restore_reads = last
             .map(|page| usize::try_from(page).unwrap())
             .or(inner.restore_reads);
-        for page in missing.runs().iter().flat_map(|run| run.first..run.end()) {
+        for page in runs.iter().flat_map(|run| run.first..run.end()) {
             let page = usize::try_from(page).unwrap();
             inner.present[page] = false;
             // Poison the page, so that a test notices if it is never placed.

@@ -639,7 +639,7 @@ impl World {
             Action::AcceptStreams(_) | Action::AdoptMemory => {
                 panic!("neither streams nor an upgrade were asked for")
             }
-            Action::RegisterMissing(_)
+            Action::RegisterMissing
             | Action::Discard(_)
             | Action::HangUp
             | Action::Place { .. }

@@ -63,8 +63,6 @@ struct Plan {
     step_us: u64,
     /// Seeded bug: the source drops pages that were deferred because the guest rewrote them.
     drop_deferred: bool,
-    /// Whether the source offers to discard before the pause.
-    discards_early: bool,
 }
 
 fn plans() -> impl Strategy<Value = Plan> {
@@ -95,7 +93,6 @@ fn plans() -> impl Strategy<Value = Plan> {
             burst: 1,
             step_us,
             drop_deferred: false,
-            discards_early: !seed.is_multiple_of(4),
         },
     )
 }
@@ -170,11 +167,7 @@ impl World {
                 streams: STREAMS,
                 plaintext: false,
                 local: false,
-                features: if plan.discards_early {
-                    feature::ALL
-                } else {
-                    feature::ALL & !feature::EARLY_DISCARD
-                },
+                features: feature::ALL,
             },
             total_pages: plan.pages,
             intent,
@@ -611,13 +604,8 @@ impl World {
                         self.target_vm.discard(&runs).unwrap();
                     }
                 }
-                Owned::Arm(missing) => {
-                    self.late_discards += missing.count();
-                    if self.plan.keep_stale {
-                        self.target_vm.lock().armed = true;
-                    } else {
-                        self.target_vm.register_missing(&missing).unwrap();
-                    }
+                Owned::Arm => {
+                    self.target_vm.discard(&[]).unwrap();
                     let actions = self.target.handle(self.now, target::Event::MissingRegistered);
                     self.carry_out(actions.into_iter().map(own).collect());
                 }
@@ -639,7 +627,7 @@ enum Owned {
     Write(Vec<(u64, Option<Vec<u8>>)>),
     Place(Vec<(u64, Option<Vec<u8>>)>, Vec<u8>),
     Discard(Vec<Run>),
-    Arm(PageSet),
+    Arm,
     Restore,
     Stand,
     End(Result<target::ReadyVm, ApiError>),
@@ -680,7 +668,7 @@ fn own(action: target::Action<'_>) -> Owned {
         Action::Place { runs, data } => Owned::Place(pages_of(runs, Some(data)), listed(runs)),
         Action::PlaceZeros { runs } => Owned::Place(pages_of(runs, None), listed(runs)),
         Action::Discard(runs) => Owned::Discard(runs),
-        Action::RegisterMissing(missing) => Owned::Arm(missing),
+        Action::RegisterMissing => Owned::Arm,
         Action::Restore(_) => Owned::Restore,
         Action::MarkReady(_) => Owned::Stand,
         Action::End(result) => Owned::End(result),
@@ -704,7 +692,7 @@ fn check(plan: &Plan) {
         (_, end) => assert!(end.is_ok(), "{end:?}"),
     }
     assert!(
-        !plan.discards_early || world.late_discards <= world.late_writes,
+        world.late_discards <= world.late_writes,
         "{} pages were discarded in the blackout for {} late writes",
         world.late_discards,
         world.late_writes
@@ -729,12 +717,6 @@ proptest! {
 #[should_panic(expected = "had left it")]
 fn the_harness_detects_a_target_that_keeps_stale_pages() {
     sabotage(|plan| plan.keep_stale = true);
-}
-
-#[test]
-#[should_panic(expected = "had left it")]
-fn the_harness_detects_a_target_that_ignores_early_discards() {
-    sabotage(|plan| (plan.keep_stale, plan.discards_early) = (true, true));
 }
 
 #[test]
@@ -783,7 +765,6 @@ fn sabotage(change: impl Fn(&mut Plan)) {
             burst: 1,
             step_us: 200,
             drop_deferred: false,
-            discards_early: false,
         };
         change(&mut plan);
         check(&plan);

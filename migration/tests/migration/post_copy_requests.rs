@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use drover_migration::codec::{self, Batch, Frame, Message, PageAnswer, Pages, Run, StreamEnd};
 use drover_migration::handshake::feature;
-use drover_migration::post_copy::{FaultAction, encode_missing, requested_runs};
+use drover_migration::post_copy::{FaultAction, requested_runs};
 use drover_migration::target::{self, Action, Event, StreamAuth, TargetProtocol};
 use drover_migration::transport::{FramedStream, HostStream, IDLE_TIMEOUT, Listener, Stream, connect_on};
 use drover_migration::vm::PageSet;
@@ -31,7 +31,9 @@ const STREAM_END: Message = Message::StreamEnd(StreamEnd {
 const ANSWER: Message = Message::PageAnswer(PageAnswer {});
 
 fn discard_all(pages: u64) -> Message {
-    Message::Discard(encode_missing(&PageSet::full(pages)).next().unwrap())
+    let words = PageSet::full(pages).words;
+    let bitmap = words.iter().flat_map(|word| word.to_le_bytes()).collect();
+    Message::Discard(drover_migration::codec::Missing { first: 0, bitmap })
 }
 
 /// A running target that misses every page, and a source that answers in order.

@@ -115,7 +115,7 @@ fn check_link(target: &mut TargetProtocol, now: Duration, source_ended: bool) ->
 
 #[test]
 fn target_rejects_an_unnegotiated_or_mid_round_discard() {
-    let mut target = greeted(feature::ALL & !feature::EARLY_DISCARD);
+    let mut target = greeted(feature::ALL & !feature::ALL_POST_COPY);
     assert_eq!(tell(&mut target, discard(1)), Some(Code::BadFrame));
     let mut target = greeted(feature::ALL);
     assert_eq!(send_page(&mut target), None);

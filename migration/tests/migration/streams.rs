@@ -4,12 +4,12 @@ use std::io::{Read, Write};
 use std::net::{Shutdown, SocketAddr, TcpListener, TcpStream};
 use std::os::fd::AsRawFd;
 use std::os::unix::net::UnixStream;
-use std::sync::{Arc, Mutex, Weak, mpsc};
+use std::sync::{Arc, Mutex, OnceLock, Weak, mpsc};
 use std::thread;
 use std::time::Duration;
 
 use drover_migration::Control;
-use drover_migration::codec::{self, Join, Message};
+use drover_migration::codec::{self, Frame, Join, Message};
 use drover_migration::source::{self, ConnectionKind, Outcome};
 use drover_migration::target::{self, Received, StreamAuth};
 use drover_migration::transport::{FramedStream, HostStream, IDLE_TIMEOUT, connect, connect_plain};
@@ -288,6 +288,17 @@ fn migrate_with_trouble(
     control: &Control,
     params: &source::Params,
 ) -> (Outcome, Result<Received, ApiError>) {
+    migrate_naming_troubled(vms, trouble, control, params, &OnceLock::new())
+}
+
+/// Also sets `troubled` to the number of that stream. The streams are dialled in any order.
+fn migrate_naming_troubled(
+    vms: (&FakeVm, &FakeVm),
+    trouble: Option<Trouble>,
+    control: &Control,
+    params: &source::Params,
+    troubled: &OnceLock<u32>,
+) -> (Outcome, Result<Received, ApiError>) {
     let (give, take) = mpsc::channel();
     let (end, ended) = mpsc::channel();
     let (link, far_link) = UnixStream::pair().unwrap();
@@ -296,16 +307,18 @@ fn migrate_with_trouble(
     thread::scope(|scope| {
         let admit = move |auth: &StreamAuth| {
             let streams: Vec<UnixStream> = take.iter().take(auth.streams as usize).collect();
-            for stream in &streams {
+            for (index, stream) in streams.iter().enumerate() {
                 // Consume the `Join` frame before passing the stream on, as the listener does.
                 let control = quiet();
                 let mut joins =
                     FramedStream::new(stream.try_clone().unwrap(), IDLE_TIMEOUT, &control).unwrap();
-                let (frame, _) = joins
-                    .receive(&mut Vec::new())
-                    .map(|(f, n)| (format!("{f:?}"), n))
-                    .unwrap();
-                assert!(frame.contains("Join"), "{frame}");
+                let mut buffer = Vec::new();
+                let (Frame::Message(Message::Join(join)), _) = joins.receive(&mut buffer).unwrap() else {
+                    panic!("a stream begins with another frame than Join");
+                };
+                if index == 1 {
+                    troubled.set(join.stream).unwrap();
+                }
             }
             // Any free stream takes the next batch, so block the others until the faulty stream has taken one.
             if let Some(
@@ -473,22 +486,23 @@ fn a_stream_that_stalls_is_reported_while_the_engine_waits_for_the_target() {
 
 fn assert_stall_is_reported(pages: u64) {
     let (source_vm, target_vm) = (filled_vm_of(pages), FakeVm::new(pages));
+    let troubled = Arc::new(OnceLock::new());
+    let number = troubled.clone();
     // On a busy machine the other streams may stall for a while too, but they recover.
-    let only_stall_ms = |progress: &Progress| {
-        let mut stalls = progress
-            .by_stream
-            .iter()
-            .map(|stream| stream.stalled_ms)
-            .filter(|ms| *ms > 0);
-        stalls.next().filter(|_| stalls.next().is_none())
+    let only_stall_ms = move |progress: &Progress| {
+        let mut stalled = progress.by_stream.iter().filter(|stream| stream.stalled_ms > 0);
+        let only = stalled.next().filter(|_| stalled.next().is_none())?;
+        (number.get() == Some(&only.number)).then_some(only.stalled_ms)
     };
-    let (control, reports) = reports_until(move |progress| only_stall_ms(progress).is_some());
+    let is_reported = only_stall_ms.clone();
+    let (control, reports) = reports_until(move |progress| is_reported(progress).is_some());
     // Even if the stream gets no pages, it stalls on the end of the round.
-    let (outcome, _) = migrate_with_trouble(
+    let (outcome, _) = migrate_naming_troubled(
         (&source_vm, &target_vm),
         Some(Trouble::StallAfterJoin),
         &control,
         &source_params(3, true),
+        &troubled,
     );
     let Outcome::FailedRunning(fault) = outcome else {
         panic!("{outcome:?}")

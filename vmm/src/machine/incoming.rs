@@ -107,10 +107,6 @@ impl TargetVm for Target<'_> {
 }
 
 impl PostCopyVm for Target<'_> {
-    fn register_missing(&self, missing: &PageSet) -> Result<(), ApiError> {
-        self.memory().make_missing(self.uffd()?, missing)
-    }
-
     fn discard(&self, runs: &[Run]) -> Result<(), ApiError> {
         self.memory().make_runs_missing(self.uffd()?, runs)
     }

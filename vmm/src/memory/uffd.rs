@@ -439,7 +439,7 @@ mod tests {
         memory.write_pages(0, &[1; 16 * PAGE_SIZE]).unwrap();
         let mut missing = PageSet::empty(memory.pages());
         missing.insert(Run { first: 3, count: 5 });
-        memory.make_missing(&uffd, &missing).unwrap();
+        memory.make_runs_missing(&uffd, &missing.runs()).unwrap();
         std::thread::scope(|scope| {
             let reader = scope.spawn(|| {
                 let mut page = [0; PAGE_SIZE];
@@ -481,9 +481,7 @@ mod tests {
         let uffd = Uffd::open().unwrap();
         let memory = Memory::new(4 << 20, true).unwrap();
         assert!(has_flag(&memory, "hg"));
-        memory
-            .make_missing(&uffd, &PageSet::empty(memory.pages()))
-            .unwrap();
+        memory.make_runs_missing(&uffd, &[]).unwrap();
         assert!(has_flag(&memory, "nh") && !has_flag(&memory, "hg"));
         memory.stop_catching_missing(&uffd).unwrap();
         assert!(has_flag(&memory, "hg") && !has_flag(&memory, "nh"));
@@ -513,7 +511,7 @@ mod tests {
             let mut rounds = 0;
             while !collapsing.is_finished() {
                 memory.write_pages(0, &content).unwrap();
-                memory.make_missing(&uffd, &missing).unwrap();
+                memory.make_runs_missing(&uffd, &missing.runs()).unwrap();
                 for run in missing.runs() {
                     let hole = memory.hole_length(run.first, run.count);
                     assert_eq!(hole, run.count, "from page {} in round {rounds}", run.first);

@@ -52,6 +52,7 @@ impl Memory {
     }
 
     /// Makes these pages missing: each is a hole afterwards, at which an access waits until [`Self::place`] fills it.
+    /// A further call adds its pages.
     ///
     /// khugepaged may combine existing pages and holes into a huge page, with zeroes for the holes: an access would not
     /// wait, and find zeroes instead of the guest's data. So it is stopped first, and the holes are made and checked
@@ -60,11 +61,6 @@ impl Memory {
     ///
     /// # Errors
     /// As for [`Self::discard`]. Then no access waits.
-    pub fn make_missing(&self, uffd: &Uffd, pages: &PageSet) -> Result<(), ApiError> {
-        self.make_runs_missing(uffd, &pages.runs())
-    }
-
-    /// As [`Self::make_missing`]. A further call adds its pages.
     pub fn make_runs_missing(&self, uffd: &Uffd, runs: &[codec::Run]) -> Result<(), ApiError> {
         let caught = if self.catches_missing() {
             Ok(())

@@ -245,10 +245,7 @@ impl Driver<'_> {
                     self.memory.remove(&page);
                 }
             }
-            Action::RegisterMissing(missing) => {
-                self.memory.retain(|page, _| !missing.contains(*page));
-                return Some(Event::MissingRegistered);
-            }
+            Action::RegisterMissing => return Some(Event::MissingRegistered),
             Action::Place { runs, data } => {
                 for (page, content) in contents(runs, data) {
                     self.memory.entry(page).or_insert(content);

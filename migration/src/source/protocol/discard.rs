@@ -21,7 +21,6 @@ use std::time::Duration;
 use super::{SourceProtocol, State};
 use crate::codec::{Message, Missing};
 use crate::convergence::ROUNDS_MAX;
-use crate::handshake::feature;
 use crate::pages::PageSet;
 use crate::post_copy;
 use crate::source::events::Action;
@@ -38,7 +37,6 @@ const ADDED_ROUNDS_MAX: u32 = 8 * ROUNDS_MAX;
 /// The state of the discard passes.
 #[derive(Debug, Default)]
 pub(super) struct Discards {
-    is_supported: bool,
     passes: u32,
     /// Number of pages in the last pass.
     last_pages: u64,
@@ -49,14 +47,6 @@ pub(super) struct Discards {
 }
 
 impl Discards {
-    /// Creates the initial state for the negotiated `features`.
-    pub(super) fn new(features: u32) -> Self {
-        Self {
-            is_supported: features & feature::EARLY_DISCARD != 0,
-            ..Self::default()
-        }
-    }
-
     /// Whether the missing set has taken the place of the page queue.
     fn have_begun(&self) -> bool {
         self.passes > 0
@@ -84,17 +74,12 @@ impl Discards {
 }
 
 impl SourceProtocol {
-    /// Whether this is a post-copy whose missing pages are named in `Discard` frames.
-    pub(super) fn discards_early(&self) -> bool {
-        self.post_copy && self.discards.is_supported
-    }
-
     /// The next step before the pause; `None`: the VM can be paused.
     pub(super) fn discard_before_pause(&mut self, now: Duration) -> Option<Vec<Action>> {
         if !self.discards.unsent.is_empty() {
             return Some(self.send_discard_round(now));
         }
-        if !self.discards_early() || self.discards.are_enough {
+        if !self.post_copy || self.discards.are_enough {
             return None;
         }
         if self.in_round {
@@ -153,7 +138,7 @@ mod tests {
 
     /// Number of passes for a guest that dirties `added[i]` new pages in pass `i`.
     fn passes(added: &[u64]) -> u32 {
-        let mut discards = Discards::new(feature::ALL);
+        let mut discards = Discards::default();
         for pages in added {
             if !discards.are_enough {
                 discards.count_pass(*pages);

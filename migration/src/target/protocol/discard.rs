@@ -21,12 +21,12 @@ impl TargetProtocol {
         now: Duration,
         pages: &Missing,
     ) -> Result<Vec<Action<'a>>, ApiError> {
-        if !self.has_feature(feature::POST_COPY) || !self.has_feature(feature::EARLY_DISCARD) {
+        if !self.has_feature(feature::POST_COPY) {
             return Err(bad_frame("received a Discard frame, which was not negotiated"));
         }
-        if self.round_pages > 0 || self.round_zero_pages > 0 || self.missing.is_some() {
+        if self.round_pages > 0 || self.round_zero_pages > 0 {
             return Err(bad_frame(format!(
-                "received a Discard frame in round {}, which has pages or Missing frames",
+                "received a Discard frame in round {}, which has pages",
                 self.round
             )));
         }
