@@ -365,12 +365,7 @@ pub fn next(
 /// Why the VMM cannot mirror the disks in `moved`, if it cannot. Mirroring goes by slot, and a slot may hold another volume.
 pub fn obstacle_to_moves(status: &VmmStatus, desired_vm: &VmDesired, moved: &[MovedDisk]) -> Option<Reason> {
     let vm = &desired_vm.vm;
-    let first = &moved.first()?.volume;
-    let Some(current) = status.devices.as_ref().filter(|all| all.supports_disk_moves) else {
-        let message =
-            format!("the VMM of {vm} is too old to move volume {first}; stop and start the VM first");
-        return Some(reason(Code::ProtocolVersion, message));
-    };
+    let devices = status.devices.iter().flat_map(|current| &current.devices);
     let spec = with_slots(desired_vm.spec.as_ref()?);
     let has = |moved: &MovedDisk| {
         let mut disks = spec.disks.iter();
@@ -382,7 +377,9 @@ pub fn obstacle_to_moves(status: &VmmStatus, desired_vm: &VmDesired, moved: &[Mo
                 |device: &VmmDevice| is_attached(device) || device.state() == VmmDeviceState::Ejecting;
             // The UEFI variables disk is not on the bus, and is never hot-plugged.
             disk.uefi_variables
-                || (current.devices.iter()).any(|device| desired.is(device) && is_on_bus(device))
+                || devices
+                    .clone()
+                    .any(|device| desired.is(device) && is_on_bus(device))
         })
     };
     let missing = &moved.iter().find(|moved| !has(moved))?.volume;

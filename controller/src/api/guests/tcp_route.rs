@@ -42,17 +42,6 @@ pub(super) fn route(
         );
         return Err(ApiError::new(Code::HostUnreachable, message));
     };
-    if !host
-        .spec
-        .as_ref()
-        .is_some_and(|spec| spec.supports_network_options)
-    {
-        let message = format!(
-            "the agent of the gateway host {} is too old for TCP connections; upgrade drover-agent there",
-            network.gateway_host
-        );
-        return Err(ApiError::new(Code::NetworkUnavailable, message).field("tcp_port"));
-    }
     let wanted = ConnectPortRequest {
         epoch: 0,
         network: network.name.clone(),
@@ -69,7 +58,7 @@ mod tests {
 
     use super::*;
 
-    fn state(supports_network_options: bool) -> State {
+    fn state() -> State {
         let host = v1::HostSpec {
             name: "host2".into(),
             agent_addr: "127.0.0.1:7101".into(),
@@ -82,7 +71,6 @@ mod tests {
             boot_id: "boot-1".into(),
             vxlan: "10.0.0.2".into(),
             nat: "ok".into(),
-            supports_network_options,
             ..Default::default()
         };
         let network = Some(v1::Network {
@@ -130,8 +118,7 @@ mod tests {
                 .map(|(at, sent)| format!("{} {}", at.host, sent.address))
                 .map_err(|fault| fault.code)
         };
-        assert_eq!(go(&state(true), 22).unwrap(), "host2 10.9.0.2");
-        assert_eq!(go(&state(true), 65_536), Err(Code::InvalidArgument));
-        assert_eq!(go(&state(false), 22), Err(Code::NetworkUnavailable));
+        assert_eq!(go(&state(), 22).unwrap(), "host2 10.9.0.2");
+        assert_eq!(go(&state(), 65_536), Err(Code::InvalidArgument));
     }
 }

@@ -2,7 +2,7 @@ import { useLive } from "../../api/live";
 import { choices } from "../../api/sources";
 import type { Network, NewNetwork } from "../../api/types";
 import { kindOf } from "../../lib/networks";
-import { Choice, TextField } from "../../parts/forms/field";
+import { Choice } from "../../parts/forms/field";
 
 const NO_NETWORK = "Without a network, the guest is reachable only by its console";
 
@@ -38,13 +38,7 @@ export function NetworkField({ existing, suggested, ...field }: NetworkFieldProp
 
 /** Offers the networks that are published to the user's teams, and those that their VMs use. */
 export function TeamNetworkField(field: Bound) {
-  const { value: known, error } = useLive(choices);
-  // Older controllers do not list the names.
-  if (!known && error) {
-    return (
-      <TextField label="Network" hint="One that your VMs already use. Leave empty for none" {...field} />
-    );
-  }
+  const known = useLive(choices).value;
   const options = (known?.networks ?? []).map((name) => [name, name] as const);
   const hint =
     known?.networks.length === 0

@@ -5,7 +5,7 @@ import { seesCluster } from "../../api/session";
 import { choices, pools } from "../../api/sources";
 import type { Pool } from "../../api/types";
 import { bytes } from "../../lib/format";
-import { Choice, TextField } from "../forms/field";
+import { Choice } from "../forms/field";
 
 export function poolOption({ name, shared, free_bytes }: Pool): [string, string] {
   const free = free_bytes === null ? "" : `, ${bytes(free_bytes)} free`;
@@ -25,17 +25,11 @@ export function PoolField(props: PoolFieldProps) {
 }
 
 function TeamPoolField({ value, onValue }: PoolFieldProps) {
-  const { value: known, error } = useLive(choices);
+  const known = useLive(choices).value;
   const needed = known?.needs_pool ? known.pools[0] : undefined;
   useEffect(() => {
     if (needed !== undefined && value === "") onValue(needed);
   }, [needed, value, onValue]);
-  // Older controllers do not list the names.
-  if (!known && error) {
-    return (
-      <TextField label="Pool" hint="Leave empty to let the cluster choose" value={value} onValue={onValue} />
-    );
-  }
   const options = (known?.pools ?? []).map((name) => [name, name] as const);
   return (
     <Choice
