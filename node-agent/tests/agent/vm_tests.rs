@@ -364,6 +364,7 @@ pub async fn only_hung_vmms_are_killed_after_lease_expiry() {
         let agent = world.agent().await;
         world.fleet.say(|script| {
             started(script);
+            script.lease_ms = Some(5_000);
             let spec = script.desired.vms[0].spec.as_mut().unwrap();
             spec.set_restart(drover_proto::v1::RestartPolicy::OnFailure);
         });

@@ -662,7 +662,7 @@ pub const SUITES: &[Suite] = &[
     },
     Suite {
         name: "fuzz",
-        tier: Tier::Search,
+        tier: Tier::Rotating,
         minutes: 10,
         content: Content::Jobs(checks::fuzz),
     },
