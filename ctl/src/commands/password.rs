@@ -12,12 +12,18 @@ use crate::text_file;
 /// Bytes that are read: more than any password has.
 const BYTES_MAX: u64 = 4096;
 
-/// The first line of a file, or of standard input for `-`.
+/// The first line of a file, or of standard input for `-`. An empty one is refused, because it would remove a password.
 pub fn read(path: &Path) -> Result<String> {
-    if path == Path::new("-") {
-        return read_line();
+    let (source, line) = match path == Path::new("-") {
+        true => ("standard input".to_owned(), read_line()?),
+        false => (path.display().to_string(), first_line(&text_file::read(path)?)),
+    };
+    match line.is_empty() {
+        true => Err(CliError::usage(format!(
+            "the first line of {source} is empty; put the secret there"
+        ))),
+        false => Ok(line),
     }
-    text_file::read(path).map(|text| first_line(&text))
 }
 
 /// Whether a person can be asked.
@@ -83,6 +89,8 @@ mod tests {
         assert_eq!(read(&path).unwrap(), " correct horse ");
         std::fs::write(&path, b"\xff\xfea\0\r\0\n\0b\0").unwrap();
         assert_eq!(read(&path).unwrap(), "a");
+        std::fs::write(&path, "\r\ncorrect horse\r\n").unwrap();
+        assert!(read(&path).unwrap_err().message.contains("is empty"));
         assert!(
             read(&dir.path().join("none"))
                 .unwrap_err()

@@ -185,6 +185,11 @@ async fn set(session: &Session, args: SetUserArgs) -> Result<()> {
         None if prompts => Some(Some(password::ask(&user, "")?)),
         None => no_password.then_some(None),
     };
+    if password == Some(Some(String::new())) {
+        return Err(CliError::usage(
+            "the password is empty; to remove it, use --no-password",
+        ));
+    }
     let change = UserChange {
         roles: (!roles.is_empty()).then_some(roles),
         password,
