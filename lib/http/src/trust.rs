@@ -34,7 +34,7 @@ pub fn trusting_pem(pem: &[u8]) -> Result<Arc<ClientConfig>, PkiError> {
 /// TLS settings that trust the system's CAs, and the certificates and CAs in `pem`, if it has any. A server's self-signed
 /// certificate may be among them; its name and dates are checked too. Reads files.
 pub fn trusting_system_and(pem: &str) -> Arc<ClientConfig> {
-    let pem = drover_text::decode_lossy(pem.as_bytes());
+    let pem = drover_text::decode_pem(pem.as_bytes());
     let mut certificates: Vec<_> = CertificateDer::pem_slice_iter(pem.as_bytes())
         .map_while(Result::ok)
         .collect();

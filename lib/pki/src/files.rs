@@ -69,7 +69,7 @@ pub(crate) fn read(path: &Path, file: &File) -> Result<Vec<u8>, PkiError> {
             problem: format!("{length} bytes are too many for a PEM file; at most {PEM_BYTES_MAX}"),
         });
     }
-    Ok(drover_text::decode_lossy(&bytes).into_owned().into_bytes())
+    Ok(drover_text::decode_pem(&bytes).into_bytes())
 }
 
 /// Reads a private key; fails if other users can read it.

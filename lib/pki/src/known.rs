@@ -102,7 +102,7 @@ impl KnownServers {
     /// # Errors
     /// There is no certificate in it.
     pub fn from_pem(pem: &[u8]) -> Result<Self, PkiError> {
-        let pem = drover_text::decode_lossy(pem);
+        let pem = drover_text::decode_pem(pem);
         let certificates: Vec<CertificateDer<'static>> = CertificateDer::pem_slice_iter(pem.as_bytes())
             .collect::<Result<_, _>>()
             .unwrap_or_default();
@@ -300,6 +300,18 @@ mod tests {
             Error::InvalidCertificate(CertificateError::Other(why)) => why.to_string(),
             error => error.to_string(),
         })
+    }
+
+    #[test]
+    fn every_certificate_of_concatenated_files_is_known() {
+        let ca = ClusterCa::create("dev").unwrap();
+        let [c1, c2] = ["c1", "c2"].map(|name| ca.issue(IdentityKind::Controller, name).unwrap().cert_pem);
+        for joint in ["", "\u{feff}", "\r\n\u{feff}"] {
+            let both = KnownServers::from_pem([c1.trim(), &c2].join(joint).as_bytes()).unwrap();
+            for pem in [&c1, &c2] {
+                assert_eq!(accepts(&both, pem, "10.0.0.1"), Ok(()), "{joint:?}");
+            }
+        }
     }
 
     #[test]

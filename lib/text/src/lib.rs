@@ -34,9 +34,17 @@ pub fn decode(bytes: &[u8]) -> Result<Cow<'_, str>, NotText> {
     })
 }
 
-/// Like [`decode`], but invalid sequences become U+FFFD. For PEM, whose comments are ignored, and for content that may be binary.
+/// Like [`decode`], but invalid sequences become U+FFFD. For content that may be binary.
 pub fn decode_lossy(bytes: &[u8]) -> Cow<'_, str> {
     encoding_rs::UTF_8.decode(bytes).0
+}
+
+/// The text of one or more PEM files, whose comments may have any encoding. `cat` leaves byte order marks inside, and joins
+/// the lines of files that lack a final newline.
+pub fn decode_pem(bytes: &[u8]) -> String {
+    decode_lossy(bytes)
+        .replace('\u{feff}', "\n")
+        .replace("----------BEGIN", "-----\n-----BEGIN")
 }
 
 /// The text of the file at `path`.

@@ -19,12 +19,12 @@ pub fn read(path: &Path) -> Result<String> {
 }
 
 fn parse(bytes: &[u8]) -> std::result::Result<String, String> {
-    let text = drover_text::decode_lossy(bytes);
+    let text = drover_text::decode_pem(bytes);
     if text.contains("PRIVATE KEY") {
         return Err("contains a private key, expected only certificates".to_owned());
     }
-    // `cat` leaves byte order marks inside, and joins the lines of files that lack a final newline.
-    let text = text.replace('\u{feff}', "\n").replace(END, &format!("{END}\n"));
+    // The next file may begin with a comment, on the last line of a certificate.
+    let text = text.replace(END, &format!("{END}\n"));
     let (mut pem, mut is_inside) = (String::new(), false);
     for line in text.split(['\n', '\r']).map(str::trim) {
         if is_inside && line == BEGIN {

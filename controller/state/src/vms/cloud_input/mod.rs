@@ -148,13 +148,15 @@ fn is_template(line: &str) -> bool {
     kind.is_some_and(|kind| kind.trim() == "jinja")
 }
 
-/// Converts CRLF to LF if the first line ends in CRLF. Otherwise a script's interpreter name would end with a CR.
+/// Replaces the first line's kind of line end with LF. Otherwise a script's interpreter name would end with a CR.
 fn unix_lines(text: &str) -> String {
-    let first = text.split('\n').next().unwrap_or_default();
-    if first.ends_with('\r') {
-        text.replace("\r\n", "\n")
-    } else {
-        text.to_owned()
+    let rest = text.trim_start_matches(|character| !matches!(character, '\r' | '\n'));
+    match ["\r\r\n", "\r\n", "\r"]
+        .into_iter()
+        .find(|end| rest.starts_with(end))
+    {
+        Some(end) => text.replace(end, "\n"),
+        None => text.to_owned(),
     }
 }
 

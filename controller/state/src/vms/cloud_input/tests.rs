@@ -58,6 +58,8 @@ fn user_data_header_bom_and_line_endings_are_normalized() {
         ("\u{feff}#cloud-config\na: b\n", "#cloud-config\na: b\n"),
         ("#Cloud-Config\r\na: b\r\n", "#cloud-config\na: b\n"),
         ("#!/bin/sh\r\necho\r\n", "#!/bin/sh\necho\n"),
+        ("#!/bin/sh\r\r\necho\r\r\n", "#!/bin/sh\necho\n"),
+        ("#!/bin/sh\recho\r", "#!/bin/sh\necho\n"),
         (
             "##template: Jinja\r\n#cloud-config\r\na: {{ b }}\r\n",
             "## template: jinja\n#cloud-config\na: {{ b }}\n",
