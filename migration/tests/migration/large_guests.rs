@@ -176,8 +176,12 @@ fn every_acknowledgement_is_read_before_a_switch_to_post_copy() {
         .run()
         .0
     };
-    assert_eq!(steps("resend"), "send fetch end resend ack");
-    assert_eq!(steps("fetch"), "send fetch end ack fetch");
+    let discards = "end ack fetch end ack";
+    assert_eq!(
+        steps("resend"),
+        format!("send fetch end resend ack end ack fetch {discards}")
+    );
+    assert_eq!(steps("fetch"), format!("send fetch end ack fetch {discards}"));
 }
 
 /// Sends page 0, filled with the number of the round.
