@@ -22,3 +22,11 @@ pub(crate) fn check_agent(host: &HostSpec) -> Result<(), ApiError> {
         false => Ok(()),
     }
 }
+
+/// Fails if the host's installed VMM is older than the previous release.
+pub(crate) fn check_vmm(host: &HostSpec) -> Result<(), ApiError> {
+    match host.vmm.as_ref().is_some_and(|build| is_too_old(&build.version)) {
+        true => Err(too_old(&format!("the installed VMM on {}", host.name))),
+        false => Ok(()),
+    }
+}

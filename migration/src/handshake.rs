@@ -135,7 +135,7 @@ pub fn check(hello: &Hello, expected: &Expected) -> Result<Negotiated, ApiError>
         hello,
         hello.features,
         "source",
-        "stop and start the VM, so that it gets the installed VMM",
+        "once its host has a newer VMM, run `ctl vm upgrade`, or stop and start the VM",
     )?;
     same(Code::Denied, "migration", &hello.migration, &expected.migration)?;
     same(Code::Denied, "vm", &hello.vm, &expected.vm)?;

@@ -11,7 +11,7 @@ use super::causes::{Causes, Loss};
 use super::finding::{Finding, Origin, Sources, host_subject, listed, reference};
 use super::kinds::{self, ProblemKind};
 use crate::host_facts::{DOMAIN_KEYS, check_unreachable, name_of};
-use crate::releases::check_agent;
+use crate::releases::{check_agent, check_vmm};
 
 /// Use of a connection table above which it is nearly full, in percent. A full one drops new connections.
 const CONNECTIONS_PERCENT_MAX: u64 = 80;
@@ -151,9 +151,9 @@ fn add_own(host: &Host, found: &mut Vec<Finding>) {
         .spec
         .as_ref()
         .filter(|_| host.is_reachable())
-        .map(check_agent)
+        .map(|spec| check_agent(spec).and_then(|()| check_vmm(spec)))
     {
-        found.push(of_host(&kinds::RELEASE_TOO_OLD, host, "has too old an agent").detail(fault.message));
+        found.push(of_host(&kinds::RELEASE_TOO_OLD, host, "has too old a program").detail(fault.message));
     }
     if host.quarantined_ms != 0 {
         let finding = of_host(&kinds::HOST_QUARANTINED, host, "is quarantined").since(host.quarantined_ms);

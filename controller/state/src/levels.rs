@@ -371,6 +371,9 @@ pub const KEY_EXPORTS: u32 = 5;
 /// Content ids and other ids have a counter of their own, so versions may add different events.
 pub const ID_COUNTER: u32 = 5;
 
+/// No VM migrates to a host whose installed VMM is older than the previous release.
+pub const OLD_VMMS: u32 = 5;
+
 /// The level that a controller needs to apply the command: the highest of its kind, its fields and their values.
 pub fn level_of(kind: &Kind) -> u32 {
     let of_values = match kind {

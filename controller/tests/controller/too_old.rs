@@ -46,6 +46,21 @@ async fn a_new_host_joins_only_with_the_previous_release_or_a_later_one() {
     host1.register_host(registration("host1", "0.3.0")).await.unwrap();
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn an_old_installed_vmm_is_reported() {
+    let cluster = Cluster::start(1, &patient()).await;
+    let mut host1 = agent(&cluster, cluster.leader().await, "host1");
+    let mut request = registration("host1", "0.3.0");
+    request.spec.as_mut().unwrap().vmm = Some(v1::VmmBuild {
+        version: "0.2.0".into(),
+        build: "0aff".into(),
+    });
+    host1.register_host(request).await.unwrap();
+    let list = listing(&cluster, 0, false, "release_too_old").await;
+    let is_named = |found: &v1::Problem| found.detail.contains("the installed VMM on host1");
+    assert!(list.problems.iter().any(is_named), "{list:?}");
+}
+
 #[cfg(feature = "chaos")]
 #[tokio::test(flavor = "multi_thread")]
 async fn an_old_controller_is_reported_and_keeps_getting_entries() {

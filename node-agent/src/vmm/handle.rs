@@ -143,10 +143,8 @@ impl VmmHandle {
     pub(crate) fn check_version(&self) -> Result<(), ApiError> {
         let info = self.info.borrow();
         let build = info.as_ref().and_then(|info| info.build.as_ref());
-        let remedy = format!(
-            "the guest keeps running; stop and start VM {} to replace its VMM",
-            self.id.vm
-        );
+        let vm = &self.id.vm;
+        let remedy = format!("the guest keeps running; run `ctl vm upgrade {vm}`, or stop and start VM {vm}");
         build.map_or(Ok(()), |build| {
             check_version("the VM's VMM", &build.version, &remedy)
         })

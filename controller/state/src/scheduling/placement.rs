@@ -17,12 +17,13 @@ use drover_proto::text::Text;
 use drover_proto::v1::{
     Cordon, Host, HostCapacity, HostFit, MovedDisk, Obstacle, PlacementExplanation, Vm, VmSpec, VmState,
 };
+use drover_proto::version::{PREVIOUS, is_too_old};
 use drover_proto::{ApiError, Code, text};
 
 use crate::fields::{listed, quoted};
 use crate::firewall;
 use crate::hosts::host_name;
-use crate::levels::FAILOVER_TO_SOURCES;
+use crate::levels::{FAILOVER_TO_SOURCES, OLD_VMMS};
 use crate::limits::{
     FAILED_HOSTS_MAX, HOST_LOSSES_MAX, MODEL_GUESTS, MODEL_RNG, REASON_BYTES_MAX, REFUSALS_SHOWN_MAX,
     VCPUS_PER_CPU_MAX,
@@ -653,6 +654,11 @@ pub(crate) fn check_device_model(
             return Err(unsuitable(Obstacle::OldHost, message));
         }
     };
+    let installed = host.spec.as_ref().and_then(|spec| spec.vmm.as_ref());
+    if state.feature_level() >= OLD_VMMS && installed.is_some_and(|build| is_too_old(&build.version)) {
+        let message = format!("has a VMM from before release {PREVIOUS}; upgrade it first");
+        return Err(unsuitable(Obstacle::OldHost, message));
+    }
     // The device model that the VM itself needs, if its VMM reported one, else that of the source host.
     let needs = state.vm(&spec.name).and_then(crate::vms::device_model::of_run);
     let (writes, reads) = (

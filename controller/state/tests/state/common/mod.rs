@@ -77,7 +77,7 @@ pub fn host_with_firmware(name: &str) -> HostSpec {
 /// The VMM build that is installed and running on every test host.
 pub fn vmm_build() -> VmmBuild {
     VmmBuild {
-        version: "0.1.0".into(),
+        version: drover_proto::version::PREVIOUS.into(),
         build: "b1".into(),
     }
 }

@@ -7,7 +7,8 @@ use drover_proto::v1::{
     AdvanceMigration, CommitHandoverRequest, MigrationOptions, MigrationPhase, PlanMigration,
     RaiseFeatureLevel, VmDevices, VmRole, VmState, VmmBuild,
 };
-use drover_state::levels::KVM_CPUS;
+use drover_state::levels::{KVM_CPUS, OLD_VMMS};
+use drover_state::placement::{Purpose, select_host};
 use drover_state::preflight::preflight;
 use drover_state::{State, desired};
 
@@ -77,6 +78,18 @@ fn an_upgrade_to_a_lower_device_model_is_refused() {
     c.ok(Kind::ReportVm(running));
     let fault = c.apply(upgrade("vm1", "host1")).unwrap_err();
     assert!(fault.message.contains("needs 11"), "{fault}");
+}
+
+#[test]
+fn no_vm_migrates_to_a_host_whose_vmm_is_too_old() {
+    let mut c = Cluster::running();
+    let mut old = host_spec("host2");
+    old.vmm.as_mut().unwrap().version = "0.2.0+f381987".into();
+    c.ok(Kind::RegisterHost(old));
+    let target = |c: &Cluster| select_host(&c.state, &vm_spec("vm1"), Purpose::Migrate { from: "host1" });
+    assert_eq!(target(&c).unwrap(), "host2");
+    c.ok(Kind::RaiseFeatureLevel(RaiseFeatureLevel { level: OLD_VMMS }));
+    assert_eq!(target(&c).unwrap(), "host3");
 }
 
 #[test]
