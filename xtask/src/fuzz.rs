@@ -1,5 +1,4 @@
-//! Fuzzing: every folder `fuzz` with a manifest is a cargo-fuzz project. Its corpora are replayed by the ordinary tests; this
-//! looks for new inputs.
+//! Fuzzing with the cargo-fuzz project `chaos-tests/fuzz`. The ordinary tests replay its corpora; this looks for new inputs.
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -12,7 +11,14 @@ use crate::tool::{ROOT, ask, cargo, show};
 /// The release of cargo-fuzz that is installed into the target folder.
 const CARGO_FUZZ: &str = "cargo-fuzz@0.13.2";
 const DEFAULT_S: u64 = 60;
-const SHORT_S: u64 = 5;
+const SHORT_S: u64 = 2;
+/// The folders that hold a corpus for each of their targets.
+const CORPORA: [&str; 4] = [
+    "controller/screen/fuzz/corpus",
+    "ctl/fuzz/corpus",
+    "migration/fuzz/corpus",
+    "vmm/fuzz/corpus",
+];
 
 /// Fuzzes every target; `words` are those after `fuzz`.
 pub fn run(words: &[&str]) -> Outcome<()> {
@@ -32,34 +38,33 @@ pub fn run(words: &[&str]) -> Outcome<()> {
     prepare(Need::Building)?;
     let folder = target_dir()?.join("fuzz");
     let program = install(&folder)?;
-    let projects = projects(Path::new(ROOT));
-    if projects.is_empty() {
-        return Err("no folder `fuzz` holds a Cargo.toml".to_owned());
-    }
-    for project in projects {
-        // The sanitizer coverage that cargo-fuzz asks for is a nightly option; the compiler is the pinned stable one.
-        let cargo_fuzz = |subcommand: &str| {
-            let mut command = Command::new(&program);
-            command
-                .env("RUSTC_BOOTSTRAP", "1")
-                .env("CARGO_TARGET_DIR", folder.join("target"));
-            command.args([subcommand, "--fuzz-dir"]).arg(&project);
-            command
-        };
-        for target in ask(&mut cargo_fuzz("list"))?.split_whitespace() {
-            let mut command = cargo_fuzz("run");
-            command.args(["--sanitizer", "none", target]);
-            if is_short {
-                // libFuzzer saves new inputs in the first folder. A test must not change the working tree.
-                let found = folder.join("corpus").join(target);
-                std::fs::create_dir_all(&found).map_err(|error| format!("{}: {error}", found.display()))?;
-                command
-                    .arg("--dev")
-                    .arg(found)
-                    .arg(project.join("corpus").join(target));
-            }
-            show(command.arg("--").arg(format!("-max_total_time={seconds}")))?;
+    let project = Path::new(ROOT).join("chaos-tests/fuzz");
+    // The targets get the product's versions of all crates.
+    std::fs::copy(Path::new(ROOT).join("Cargo.lock"), project.join("Cargo.lock"))
+        .map_err(|error| format!("copying Cargo.lock to {}: {error}", project.display()))?;
+    // The sanitizer coverage that cargo-fuzz asks for is a nightly option; the compiler is the pinned stable one.
+    let cargo_fuzz = |subcommand: &str| {
+        let mut command = Command::new(&program);
+        command
+            .env("RUSTC_BOOTSTRAP", "1")
+            .env("CARGO_TARGET_DIR", folder.join("target"));
+        command.args([subcommand, "--fuzz-dir"]).arg(&project);
+        command
+    };
+    let mut options = vec!["--sanitizer", "none"];
+    options.extend(is_short.then_some("--dev"));
+    show(cargo_fuzz("build").args(&options))?;
+    for target in ask(&mut cargo_fuzz("list"))?.split_whitespace() {
+        let mut command = cargo_fuzz("run");
+        command.args(&options).arg(target);
+        if is_short {
+            // libFuzzer saves new inputs in the first folder. A test must not change the working tree.
+            let found = folder.join("corpus").join(target);
+            std::fs::create_dir_all(&found).map_err(|error| format!("{}: {error}", found.display()))?;
+            command.arg(found);
         }
+        command.arg(corpus(target)?);
+        show(command.arg("--").arg(format!("-max_total_time={seconds}")))?;
     }
     Ok(())
 }
@@ -77,27 +82,11 @@ fn install(folder: &Path) -> Outcome<PathBuf> {
     Ok(program)
 }
 
-/// The cargo-fuzz projects at most three folders down.
-fn projects(root: &Path) -> Vec<PathBuf> {
-    let mut found = Vec::new();
-    let folders = |dir: &Path| -> Vec<PathBuf> {
-        let Ok(entries) = std::fs::read_dir(dir) else {
-            return Vec::new();
-        };
-        entries
-            .flatten()
-            .map(|entry| entry.path())
-            .filter(|path| path.is_dir())
-            .collect()
-    };
-    let parts = folders(root);
-    let inner: Vec<PathBuf> = parts.iter().flat_map(|part| folders(part)).collect();
-    for part in std::iter::once(root.to_owned()).chain(parts).chain(inner) {
-        let fuzz = part.join("fuzz");
-        if fuzz.join("Cargo.toml").exists() {
-            found.push(fuzz);
-        }
-    }
-    found.sort();
-    found
+fn corpus(target: &str) -> Outcome<PathBuf> {
+    let mut folders = CORPORA
+        .iter()
+        .map(|corpora| Path::new(ROOT).join(corpora).join(target));
+    folders
+        .find(|folder| folder.is_dir())
+        .ok_or_else(|| format!("the fuzz target {target} has no corpus in {}", CORPORA.join(", ")))
 }

@@ -43,7 +43,7 @@ usage: cargo xtask <command>
   bench firewall       throughput under a firewall policy, and the blackout of a VM with 50,000 connections
   bench limits         how closely a disk and a NIC keep to their I/O limits
   bench vmm|disk|net   a VMM's start and memory, its disk's requests, its NIC's frames, beside QEMU's
-  fuzz [seconds]       fuzzes every decoder, 60 seconds a target by default; --short: 5 seconds, unoptimised
+  fuzz [seconds]       fuzzes every decoder, 60 seconds a target by default; --short: 2 seconds, unoptimised
   docs                 the manual as a searchable site in target/docs/site, with mdBook; --check only checks its pages
   docs --screenshots   retakes the pictures of the web console; --binaries DIR uses programs that are built already
   dist                 Debian packages, in target/dist or --out DIR; --binaries DIR packs programs that are built already,

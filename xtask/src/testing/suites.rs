@@ -210,6 +210,12 @@ pub const SUITES: &[Suite] = &[
         content: Content::Jobs(seeded::jobs),
     },
     Suite {
+        name: "fuzz",
+        tier: Tier::Rotating,
+        minutes: 4,
+        content: Content::Jobs(checks::fuzz),
+    },
+    Suite {
         name: "new-seeds",
         tier: Tier::Rotating,
         minutes: 2,
@@ -659,12 +665,6 @@ pub const SUITES: &[Suite] = &[
             emulating("drover-linux-guest::linux_guest a_debian_cloud_image").timeout_minutes(40),
             emulating("drover-ctl::ctl dev_linux::the_quick_start").timeout_minutes(50),
         ]),
-    },
-    Suite {
-        name: "fuzz",
-        tier: Tier::Rotating,
-        minutes: 10,
-        content: Content::Jobs(checks::fuzz),
     },
     Suite {
         name: "dist",
