@@ -287,6 +287,12 @@ impl Stored {
                     "{added}"
                 );
             }
+            if words == "operation list" {
+                // Once the archive is a day old, the leader begins the daily check of its backups.
+                let is_check =
+                    |it: &Value| it["kind"] == "backup-maintenance" && it["requested_by"] == "leader";
+                now.as_array_mut().expect("a list").retain(|it| !is_check(it));
+            }
             let live = LIVE_KEYS.iter().find(|(command, _)| *command == words);
             let released = read_json(&self.expected.join(file));
             found.extend(differences(
