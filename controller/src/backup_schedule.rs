@@ -2,83 +2,23 @@
 //!
 //! The latest scheduled time after a policy's `since_ms` is due, so missed runs coalesce and a new leader repeats none.
 //! A backward clock step moves `since_ms` too. The times of the last two runs are not due again, nor is a time less than
-//! half the usual interval after the last run. If daylight saving skips a time of day, the run is delayed by the length
-//! of the gap. If daylight saving repeats a time of day, only the first occurrence is used.
+//! half the usual interval after the last run.
 
 use drover_proto::v1::{AdvanceBackupPolicy, BackupPolicy, StoredBackupPolicy};
-use drover_proto::{ApiError, Code};
-use drover_state::backups::{WEEKDAYS, minutes_of};
-use drover_state::quoted;
-use jiff::Timestamp;
-use jiff::civil::{Date, Time};
-use jiff::tz::TimeZone;
 
-/// Days to search for a run: a policy runs at least weekly, and daylight saving can move a run into the next day.
-const DAYS_SEARCHED: usize = 10;
+use crate::calendar::Calendar;
 
-/// The time zone of this name. An empty name means UTC.
-pub(crate) fn time_zone(name: &str) -> Result<TimeZone, ApiError> {
-    if name.is_empty() || name == "UTC" {
-        return Ok(TimeZone::UTC);
+fn calendar(policy: &BackupPolicy) -> Calendar<'_> {
+    Calendar {
+        times: &policy.times,
+        days: &policy.days,
+        time_zone: &policy.time_zone,
     }
-    // The library accepts "Etc/Unknown", and treats it like UTC.
-    let zone = TimeZone::get(name).ok().filter(|zone| !zone.is_unknown());
-    zone.ok_or_else(|| {
-        let message = format!(
-            "unknown time zone {}, expected one such as Europe/Berlin or UTC",
-            quoted(name)
-        );
-        ApiError::new(Code::InvalidArgument, message).field("policy.time_zone")
-    })
-}
-
-/// The policy's time zone and local date. An unknown zone falls back to UTC: a mistimed backup is better than none.
-fn today(policy: &BackupPolicy, now_ms: u64) -> Option<(TimeZone, Date)> {
-    let zone = time_zone(&policy.time_zone).unwrap_or(TimeZone::UTC);
-    let now = Timestamp::from_millisecond(i64::try_from(now_ms).ok()?).ok()?;
-    let date = zone.to_datetime(now).date();
-    Some((zone, date))
-}
-
-/// The scheduled times of one date, in Unix milliseconds.
-fn runs_on(policy: &BackupPolicy, zone: &TimeZone, date: Date) -> Vec<u64> {
-    let weekday = WEEKDAYS[usize::from(date.weekday().to_monday_zero_offset().unsigned_abs())];
-    if !policy.days.is_empty() && !policy.days.iter().any(|day| day == weekday) {
-        return Vec::new();
-    }
-    let run_ms = |time: &String| {
-        let minutes = minutes_of(time)?;
-        let (hour, minute) = (i8::try_from(minutes / 60).ok()?, i8::try_from(minutes % 60).ok()?);
-        let civil = date.to_datetime(Time::new(hour, minute, 0, 0).ok()?);
-        u64::try_from(zone.to_timestamp(civil).ok()?.as_millisecond()).ok()
-    };
-    policy.times.iter().filter_map(run_ms).collect()
 }
 
 /// The first scheduled time after `now_ms`.
 pub(crate) fn next_run_ms(policy: &BackupPolicy, now_ms: u64) -> Option<u64> {
-    let (zone, today) = today(policy, now_ms)?;
-    let dates = std::iter::successors(today.yesterday().ok(), |date| date.tomorrow().ok());
-    let first = |date| {
-        runs_on(policy, &zone, date)
-            .into_iter()
-            .filter(|run_ms| *run_ms > now_ms)
-            .min()
-    };
-    dates.take(DAYS_SEARCHED).find_map(first)
-}
-
-/// The last scheduled time up to `now_ms`.
-fn latest_run_ms(policy: &BackupPolicy, now_ms: u64) -> Option<u64> {
-    let (zone, today) = today(policy, now_ms)?;
-    let dates = std::iter::successors(today.tomorrow().ok(), |date| date.yesterday().ok());
-    let last = |date| {
-        runs_on(policy, &zone, date)
-            .into_iter()
-            .filter(|run_ms| *run_ms <= now_ms)
-            .max()
-    };
-    dates.take(DAYS_SEARCHED).find_map(last)
+    calendar(policy).next_ms(now_ms)
 }
 
 /// The command that the policy needs at the cluster's time `now_ms`, if any.
@@ -88,9 +28,13 @@ pub(crate) fn advance(stored: &StoredBackupPolicy, now_ms: u64) -> Option<Advanc
         // The clock stepped back. Rewind `since_ms` if waiting for the clock to catch up would skip runs.
         (next_run_ms(policy, now_ms)? < stored.since_ms).then_some((now_ms, false))?
     } else {
-        let run_ms = latest_run_ms(policy, now_ms).filter(|run_ms| *run_ms > stored.since_ms)?;
+        let run_ms = calendar(policy)
+            .latest_ms(now_ms)
+            .filter(|run_ms| *run_ms > stored.since_ms)?;
         let has_run = [policy.last_run_ms, stored.previous_run_ms].contains(&run_ms);
-        let interval_ms = latest_run_ms(policy, run_ms - 1).map_or(0, |before_ms| run_ms - before_ms);
+        let interval_ms = calendar(policy)
+            .latest_ms(run_ms - 1)
+            .map_or(0, |before_ms| run_ms - before_ms);
         let is_early = stored.since_ms < policy.last_run_ms && run_ms - stored.since_ms < interval_ms / 2;
         (run_ms, !has_run && !is_early)
     };
@@ -104,6 +48,8 @@ pub(crate) fn advance(stored: &StoredBackupPolicy, now_ms: u64) -> Option<Advanc
 
 #[cfg(test)]
 mod tests {
+    use jiff::Timestamp;
+
     use super::*;
 
     const MINUTE_MS: usize = 60_000;

@@ -4,6 +4,7 @@ pub mod api;
 mod backup_schedule;
 pub mod backup_workers;
 pub mod bmc;
+mod calendar;
 mod ceph;
 mod certificate;
 pub mod config;

@@ -102,7 +102,7 @@ pub enum Command {
     /// List, drain, restore, label and remove hosts
     #[command(subcommand)]
     Host(host::HostCommand),
-    /// Run rolling maintenance: drain, service and restore each host
+    /// Update and reboot the hosts one after another, while their VMs keep running
     #[command(subcommand)]
     Maintenance(maintenance::MaintenanceCommand),
     /// Explain the placement of a VM
@@ -240,7 +240,7 @@ pub async fn run(Cli { global, command }: Cli) -> Result<()> {
         Command::Cluster(command) => cluster::run(global, command).await,
         Command::Controller(command) => controller::run(&open().await?, command).await,
         Command::Host(command) => host::run(global, command).await,
-        Command::Maintenance(command) => maintenance::run(open().await?, &command).await,
+        Command::Maintenance(command) => maintenance::run(open().await?, command).await,
         Command::Placement(command) => placement::run(&open().await?, command).await,
         Command::Top(args) => top::run(&open().await?, &args).await,
         Command::Balance { apply, timeout } => placement::balance(&open().await?, apply, timeout).await,

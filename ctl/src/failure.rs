@@ -27,7 +27,7 @@ pub enum Exit {
     Refused = 4,
     /// No controller answers, or none of them leads.
     Unreachable = 5,
-    /// The migration ended aborted; the VM runs where it was.
+    /// The migration ended aborted, and the VM runs where it was; or a drain or maintenance run has ended early.
     Aborted = 6,
     /// It did not happen within `--timeout`.
     TimedOut = 7,
@@ -41,7 +41,7 @@ pub enum Exit {
 pub const AFTER_HELP: &str = "\
 Short names: `ls` for `list`, `rm` for `delete`, `ctl ps` for `ctl vm list`
 Exit codes: 0 done, 1 failed, 2 invalid usage, 3 not found, 4 conflict (e.g. already exists, wrong
-  state), 5 no controller or no leader, 6 migration aborted, 7 timeout, 8 denied, 130 Ctrl-C";
+  state), 5 no controller or no leader, 6 aborted, 7 timeout, 8 denied, 130 Ctrl-C";
 
 /// An error on its way to the user.
 #[derive(Debug)]
@@ -226,6 +226,10 @@ pub fn exit_for(code: Code) -> Exit {
         | Code::HostUp
         | Code::BmcFailed
         | Code::Held
+        | Code::Maintenance
+        | Code::ClientActive
+        | Code::Cordoned
+        | Code::UpgradeOrder
         | Code::HostNameTaken => Exit::Refused,
         Code::NoLeader | Code::Overloaded | Code::HostUnreachable => Exit::Unreachable,
         Code::Denied | Code::Unauthenticated | Code::TooManyAttempts => Exit::Denied,

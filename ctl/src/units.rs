@@ -157,6 +157,14 @@ pub fn to_ms(length: Duration) -> u64 {
     u64::try_from(length.as_millis()).unwrap_or(u64::MAX)
 }
 
+/// Milliseconds in the form that [`parse_duration`] reads, with the largest unit that fits.
+pub fn duration_option(ms: u64) -> String {
+    let units = [(86_400_000, "d"), (3_600_000, "h"), (60_000, "m"), (1_000, "s")];
+    let fitting = units.into_iter().find(|(length, _)| ms.is_multiple_of(*length));
+    let (length, unit) = fitting.unwrap_or((1, "ms"));
+    format!("{}{unit}", ms / length)
+}
+
 /// Like [`parse_duration`], with longer examples in its error.
 pub fn parse_days(text: &str) -> Result<Duration, String> {
     parse_duration(text).map_err(|_| "expected a whole number with a unit, e.g. 12h or 90d".to_owned())

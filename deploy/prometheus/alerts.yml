@@ -288,6 +288,11 @@ groups:
         annotations:
           summary: "The drain of {{ $labels.subject }} has failed."
           runbook: docs/runbooks/alerts.md#a-drain-has-failed
+      - alert: DroverMaintenancePaused
+        expr: subject:drover_problem:age_seconds{kind="maintenance_paused"} >= 15
+        annotations:
+          summary: A maintenance run is paused.
+          runbook: docs/runbooks/alerts.md#a-maintenance-run-is-paused
       - alert: DroverBmcUnusable
         expr: subject:drover_problem:age_seconds{kind="bmc_unusable"} >= 60
         annotations:

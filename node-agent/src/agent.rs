@@ -33,6 +33,7 @@ use crate::keeper::linux::LinuxKeepers;
 use crate::keeper::{Keepers, supervision};
 use crate::storage::{configure_ceph, pools};
 use crate::supervisor::Supervisor;
+use crate::updates;
 use crate::vmm::id::VmmId;
 
 /// Capacity of the supervisor's event queue; senders wait while it is full.
@@ -300,6 +301,7 @@ impl Agent {
         tasks.spawn(loops::register(context.clone(), spec));
         tasks.spawn(loops::watch_desired(context.clone(), events));
         tasks.spawn(supervisor.run());
+        tasks.spawn(updates::task::run(context.clone()));
         if let Some(meter) = meter {
             tasks.spawn(load::report(context.clone(), meter));
         }

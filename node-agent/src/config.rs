@@ -89,6 +89,9 @@ pub struct Config {
     /// The user as which VMMs run if the agent is root; by default `drover-vmm`, or an unnamed user id.
     #[serde(default)]
     pub vmm_user: Option<String>,
+    /// The socket of the update service. It has no default, so that a development cluster never updates or reboots its machine.
+    #[serde(default)]
+    pub update_socket: Option<PathBuf>,
 }
 
 fn yes() -> bool {
@@ -168,6 +171,7 @@ impl Config {
         for folder in config.pools.values_mut().chain(&mut config.firmware_dirs) {
             *folder = base.join(&folder);
         }
+        config.update_socket = config.update_socket.map(|socket| base.join(socket));
         config.tls = config.tls.resolve(base);
         config
             .check()

@@ -20,6 +20,7 @@ use crate::keeper::handle::KeeperHandle;
 use crate::network::Networks;
 use crate::network::conntrack::handovers::Handovers;
 use crate::storage::Storage;
+use crate::updates::{Situation, Updater};
 use crate::vmm::handle::VmmHandle;
 use crate::vmm::id::VmmId;
 use crate::vmm::processes::Processes;
@@ -87,6 +88,10 @@ pub struct Context {
     pub load: watch::Sender<Option<LoadReport>>,
     /// Runs the checks for `ctl host check`.
     pub inspector: Arc<dyn Inspector>,
+    /// The machine's update service.
+    pub(crate) updater: Option<Arc<dyn Updater>>,
+    /// The current update order, and whether VMMs prevent a reboot.
+    pub(crate) update_situation: watch::Sender<Situation>,
     /// The kernel's boot id.
     pub boot_id: String,
     /// The id of this agent's data folder.
@@ -135,6 +140,8 @@ impl Context {
             awaits_adoption: AtomicBool::new(false),
             load: watch::Sender::default(),
             inspector: machine.inspector,
+            updater: machine.updater,
+            update_situation: watch::Sender::default(),
             boot_id: machine.hardware.boot_id,
             installation,
             config,

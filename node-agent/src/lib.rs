@@ -17,6 +17,8 @@
 //!
 //! The agent never decides which VMs may run. It forwards the grants of a leader with a quorum, which count from the time of
 //! its request. While there are none, its [`keeper`] extends the leases that are still valid.
+//!
+//! A separate task reports and orders the [`updates`] of the host's operating system.
 
 pub mod agent;
 mod ceph;
@@ -33,6 +35,7 @@ pub mod storage;
 pub mod supervisor;
 #[cfg(test)]
 mod tests_support;
+pub mod updates;
 pub mod util;
 pub mod vmm;
 

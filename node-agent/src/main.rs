@@ -10,6 +10,7 @@ use clap::Parser;
 use drover_node_agent::host::hardware::{self, KvmQuery};
 use drover_node_agent::host::systemd_watchdog::{self, Watchdog};
 use drover_node_agent::storage::ceph;
+use drover_node_agent::updates::service;
 use drover_node_agent::{Agent, AgentError, Config, keeper, leave};
 use tokio::signal::unix::{SignalKind, signal};
 
@@ -17,6 +18,10 @@ use tokio::signal::unix::{SignalKind, signal};
 const WORKER_THREADS_MIN: usize = 4;
 /// Limit of blocking threads. Every start and copy can block one on hung storage, and lease renewal still needs one.
 const BLOCKING_THREADS_MAX: usize = 16_384;
+/// Environment variable with the default of `update_socket`. Only drover-agent.service sets it.
+const UPDATE_SOCKET_VARIABLE: &str = "DROVER_UPDATE_SOCKET";
+/// Internal modes. Only the agent and drover-update@.service pass these options, so they are not in `Args`.
+const MODES: [&str; 3] = ["--serve-disk", "--keeper", "--serve-update"];
 
 /// Host agent of a Drover cluster: renews the host's lease, and starts and supervises its VMMs
 #[derive(Parser)]
@@ -38,9 +43,8 @@ fn main() -> ExitCode {
         unsafe { std::env::remove_var(name) };
     }
     drover_pki::install_provider();
-    // `--serve-disk` and `--keeper` are internal: only the agent passes them, so they are not in `Args`.
     let first = std::env::args_os().nth(1).unwrap_or_default();
-    let args = (first != "--serve-disk" && first != "--keeper").then(Args::parse);
+    let args = MODES.iter().all(|mode| first != *mode).then(Args::parse);
     if let Err(error) = drover_telemetry::init("info") {
         eprintln!("drover-agent: {error}");
         return ExitCode::FAILURE;
@@ -48,6 +52,7 @@ fn main() -> ExitCode {
     let outcome = match args {
         Some(args) => run(args, watchdog),
         None if first == "--keeper" => run_keeper(),
+        None if first == "--serve-update" => serve_update(),
         None => serve_disk(),
     };
     match outcome {
@@ -62,6 +67,11 @@ fn main() -> ExitCode {
 fn serve_disk() -> anyhow::Result<()> {
     let order = std::env::args_os().nth(2).unwrap_or_default();
     ceph::disks::serve(&order.to_string_lossy()).context("serving a disk")
+}
+
+fn serve_update() -> anyhow::Result<()> {
+    let settings = service::Settings::parse_from(std::env::args_os().skip(1));
+    service::serve(&settings).context("serving the connection on the standard input")
 }
 
 fn run_keeper() -> anyhow::Result<()> {
@@ -88,7 +98,10 @@ async fn start(config: Config) -> Result<Agent, AgentError> {
 }
 
 fn run(args: Args, watchdog: [Option<OsString>; 3]) -> anyhow::Result<()> {
-    let config = Config::read(&args.config)?;
+    let mut config = Config::read(&args.config)?;
+    if config.update_socket.is_none() {
+        config.update_socket = std::env::var_os(UPDATE_SOCKET_VARIABLE).map(PathBuf::from);
+    }
     let runtime = tokio::runtime::Builder::new_multi_thread()
         .enable_all()
         .worker_threads(

@@ -133,6 +133,10 @@ impl Bodies {
             let Some(level) = level(&value.options(), "value_since", values.name(), number.into())? else {
                 continue;
             };
+            // This value is that of an absent field, which no level can refuse.
+            if number == 0 && !field.is_list() && !field.supports_presence() {
+                continue;
+            }
             let (is_set, clear) = match field.is_list() {
                 true => (
                     format!("{place}.contains(&{number})"),

@@ -14,7 +14,15 @@ use std::{env, fs};
 type Result<T> = std::result::Result<T, Box<dyn std::error::Error>>;
 
 /// The large fields of `CommandResponse`. Unoptimised code keeps several copies of a response in each stack frame.
-const BOXED: [&str; 5] = ["host", "migration", "snapshot", "vm", "volume"];
+const BOXED: [&str; 7] = [
+    "host",
+    "maintenance_run",
+    "maintenance_schedule_change",
+    "migration",
+    "snapshot",
+    "vm",
+    "volume",
+];
 
 fn main() -> Result<()> {
     println!("cargo:rerun-if-changed=proto");

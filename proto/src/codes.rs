@@ -120,6 +120,24 @@ codes! {
     ClusterInUse = "cluster_in_use", FailedPrecondition;
     /// No such migration.
     MigrationNotFound = "migration_not_found", NotFound;
+    /// No such maintenance run, or none is unfinished.
+    MaintenanceNotFound = "maintenance_not_found", NotFound;
+    /// A maintenance run is unfinished, or needs the host.
+    Maintenance = "maintenance", FailedPrecondition;
+    /// The client of a maintenance run is still there. Another client can take the run over 10 seconds after it has gone.
+    ClientActive = "client_active", FailedPrecondition;
+    /// The maintenance run needs a client for its command, and has none.
+    ClientLost = "client_lost", Aborted;
+    /// A maintenance run has met a host that somebody else has cordoned.
+    Cordoned = "cordoned", FailedPrecondition;
+    /// The command that a maintenance run's client has run for a host has failed.
+    Exec = "exec", Aborted;
+    /// A host cannot download or install its updates, or cannot reboot.
+    UpdateFailed = "update_failed", Aborted;
+    /// After its maintenance, a host lacks something that it had, or cannot run its VMs.
+    HostDegraded = "host_degraded", Aborted;
+    /// The controllers must get Drover's new packages before the other hosts.
+    UpgradeOrder = "upgrade_order", FailedPrecondition;
     /// No such operation.
     OperationNotFound = "operation_not_found", NotFound;
     /// The operation has ended.

@@ -23,6 +23,7 @@ mod jobs;
 pub mod levels;
 pub mod lineage;
 pub mod load;
+pub mod maintenance;
 mod migration_policy;
 pub mod nbd;
 mod network_options;

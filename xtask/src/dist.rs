@@ -30,6 +30,8 @@ const AGENT_CRATES: &[&str] = &["drover-node-agent", "drover-vmm"];
 const BACKUP_CRATES: &[&str] = &["drover-backup"];
 /// The controller and its RocksDB; `deploy/debian/controller.sh` has the same.
 const PRIVATE_DIR: &str = "usr/lib/drover";
+/// The update program; `deploy/systemd/drover-update@.service` has the same path.
+const UPDATE_PROGRAM: &str = "usr/lib/drover/update-apt";
 const COMPLETIONS: [(&str, &str); 3] = [
     ("bash", "usr/share/bash-completion/completions/ctl"),
     ("zsh", "usr/share/zsh/vendor-completions/_ctl"),
@@ -195,6 +197,14 @@ fn agent(out: &Path, binaries: &Path) -> Outcome<Tree> {
     for program in ["drover-agent", "drover-vmm"] {
         tree.binary(&binaries.join(program), &format!("usr/bin/{program}"))?;
     }
+    // These units are not enabled: the agent's unit starts the socket.
+    for unit in ["drover-update.socket", "drover-update@.service"] {
+        tree.add(
+            &format!("deploy/systemd/{unit}"),
+            &format!("usr/lib/systemd/system/{unit}"),
+        )?;
+    }
+    tree.script(UPDATE_PROGRAM, &read(&source("deploy/update/apt.sh"))?)?;
     tree.add("deploy/man/drover-vmm.8", "usr/share/man/man8/drover-vmm.8")?;
     tree.add(
         "deploy/debian/userfaultfd.rules",

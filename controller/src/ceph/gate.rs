@@ -20,6 +20,7 @@ use drover_state::{State, is_own_drain};
 
 use super::drain_start::DrainStart;
 use super::flags::RETURN_TIMEOUT;
+use super::inventory::note_missing;
 use super::observer::{FAST_INTERVAL, MAINTENANCE_INTERVAL, key_of};
 use super::reading::{Reading, stop_question};
 use super::verdict::{SILENT, Verdict, is_unused, is_withdrawn, judge, rival, running_daemons, waiting_for};
@@ -176,7 +177,11 @@ impl Gate {
             && self.may_release(state, watches, permit, now)
             && !seeded_bug("ceph-permit-kept")
         {
-            return vec![command(state, &permit.host, step(CephGateStep::Release))];
+            let mut readings = gating(state, &permit.host)
+                .filter_map(|record| Some((record, last_reading(watches, record)?)));
+            let missing = readings.find_map(|(record, reading)| note_missing(state, record, reading, permit));
+            let release = || command(state, &permit.host, step(CephGateStep::Release));
+            return vec![missing.map_or_else(release, Kind::NoteCeph)];
         }
         let drains = judged(state).into_iter();
         drains

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
-use drover_proto::v1::{CephCluster, CephDaemon, CephEvent, CephPhase, NoteCeph};
+use drover_proto::v1::{CephCluster, CephDaemon, CephEvent, CephPermit, CephPhase, NoteCeph};
 use drover_state::State;
 use drover_state::limits::{CEPH_CHANGES_MAX, CEPH_DAEMONS_MAX};
 
@@ -97,16 +97,42 @@ impl Inventory {
             .down_since
             .get(&daemon.id)
             .is_some_and(|since| reading.arrived >= *since + DOWN_REPORT_DELAY);
-        let (kind, what) = match (daemon.reported_down, daemon.is_osd()) {
-            (false, true) if has_lasted => ("ceph.disk_down", "is down"),
-            (false, false) if has_lasted => ("ceph.monitor_down", "is down"),
-            (true, true) if is_up => ("ceph.disk_up", "is up again"),
-            (true, false) if is_up => ("ceph.monitor_up", "is up again"),
-            _ => return None,
-        };
-        daemon.reported_down = !is_up;
-        Some(event(kind, daemon, what))
+        let has_changed = if daemon.reported_down { is_up } else { has_lasted };
+        has_changed.then(|| report_as(daemon, is_up))
     }
+}
+
+fn report_as(daemon: &mut CephDaemon, is_up: bool) -> CephEvent {
+    let (kind, what) = match (is_up, daemon.is_osd()) {
+        (false, true) => ("ceph.disk_down", "is down"),
+        (false, false) => ("ceph.monitor_down", "is down"),
+        (true, true) => ("ceph.disk_up", "is up again"),
+        (true, false) => ("ceph.monitor_up", "is up again"),
+    };
+    daemon.reported_down = !is_up;
+    event(kind, daemon, what)
+}
+
+/// Reports a daemon as down that has not returned with the permit's holder. This precedes the return of the permit, which a
+/// maintenance run would otherwise take for a sign of health.
+pub(super) fn note_missing(
+    state: &State,
+    record: &CephCluster,
+    reading: &Reading,
+    permit: &CephPermit,
+) -> Option<NoteCeph> {
+    let is_missing = |daemon: &&CephDaemon| {
+        let is_awaited = permit.was_cleared && permit.awaited.contains(&daemon.id) && is_in_service(daemon);
+        is_awaited && !daemon.reported_down && reading.is_up(daemon) == Some(false)
+    };
+    let mut daemon = record.daemons.iter().find(is_missing)?.clone();
+    Some(NoteCeph {
+        revision: state.ceph().revision,
+        fsid: record.fsid.clone(),
+        events: vec![report_as(&mut daemon, false)],
+        changed: vec![daemon],
+        ..NoteCeph::default()
+    })
 }
 
 /// The addresses whose hosts the inventory needs.

@@ -43,6 +43,8 @@ pub struct LeaderMemory {
     pub snapshots: SnapshotTable,
     /// Time at which each operation was last renewed by its client.
     pub renewals: Renewals,
+    /// Time at which the client of the maintenance run last called, by its ID.
+    pub maintenance_clients: Renewals,
     /// Measured load of VMs and hosts.
     pub loads: Loads,
     /// Recent forecasts.

@@ -1,4 +1,4 @@
-//! Collects the failovers and guest crashes in the event log until a notice announces them.
+//! Collects the failovers, guest crashes and results of maintenance runs in the event log until a notice announces them.
 
 use std::collections::BTreeMap;
 
@@ -15,8 +15,8 @@ pub(super) struct HappeningKind {
     /// The value of `Problem.kind` in a message, and of `Silence.kind`.
     pub(super) name: &'static str,
     events: &'static [&'static str],
-    /// The title after the VM's name.
-    predicate: &'static str,
+    /// The title, with `{}` for the name of the VM.
+    title: &'static str,
     /// The title of a group after the count.
     pub(super) plural: &'static str,
     pub(super) runbook: &'static str,
@@ -26,16 +26,23 @@ pub(super) const KINDS: &[HappeningKind] = &[
     HappeningKind {
         name: "vm_failover",
         events: &["vm.failover"],
-        predicate: "has failed over",
+        title: "VM {} has failed over",
         plural: "failovers",
         runbook: "docs/guides/failover.md",
     },
     HappeningKind {
         name: "guest_crash",
         events: &["vm.panicked", "vm.hung"],
-        predicate: "has crashed",
+        title: "VM {} has crashed",
         plural: "guest crashes",
         runbook: "docs/guides/guest-crashes.md",
+    },
+    HappeningKind {
+        name: "maintenance_ended",
+        events: &["maintenance.ended"],
+        title: "A maintenance run has ended",
+        plural: "maintenance runs",
+        runbook: "docs/guides/rolling-maintenance.md",
     },
 ];
 
@@ -85,7 +92,7 @@ impl Happenings {
             };
             let problem = Problem {
                 kind: kind.name.to_owned(),
-                subject: event.subject.clone(),
+                subject: subject_of(event).to_owned(),
                 caused_by: cause_of(&event.message).unwrap_or_default(),
                 ..Problem::default()
             };
@@ -106,7 +113,7 @@ impl Happenings {
     }
 
     fn add(&mut self, kind: &'static HappeningKind, event: &Event, problem: Problem, now_ms: u64) {
-        let mut key = (kind.name, event.subject.clone());
+        let mut key = (kind.name, problem.subject.clone());
         let named = self.collected.keys().filter(|(of, _)| *of == kind.name).count();
         if named >= SUBJECTS_MAX && !self.collected.contains_key(&key) {
             key.1.clear();
@@ -122,15 +129,20 @@ impl Happenings {
         };
         let item = &mut self.collected.entry(key).or_insert(first).item;
         (item.count, item.event, item.since_ms) = (item.count.saturating_add(1), event.seq, event.time_ms);
-        let vm = event.subject.trim_start_matches("vm/");
+        let title = kind.title.replace("{}", event.subject.trim_start_matches("vm/"));
         (item.title, item.detail) = match item.count {
-            1 => (format!("VM {vm} {}", kind.predicate), event.message.clone()),
+            1 => (title, event.message.clone()),
             count if item.subject.is_empty() => (format!("{count} more {}", kind.plural), String::new()),
-            count => (
-                format!("VM {vm} {} {count} times", kind.predicate),
-                event.message.clone(),
-            ),
+            count => (format!("{title} {count} times"), event.message.clone()),
         };
+    }
+}
+
+/// The subject in the form that problems and silences have, which omits the cluster's ID.
+fn subject_of(event: &Event) -> &str {
+    match event.subject.starts_with("cluster/") {
+        true => "cluster",
+        false => &event.subject,
     }
 }
 

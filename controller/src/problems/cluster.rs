@@ -1,6 +1,6 @@
 //! Problems of the cluster as a whole, and of its controllers, witnesses, certificates and notification targets.
 
-use drover_proto::v1::{AvailabilityWarning, ShutdownPhase};
+use drover_proto::v1::{AvailabilityWarning, MaintenanceRun, ShutdownPhase};
 use drover_state::State;
 use drover_views::lost_link_name;
 
@@ -10,6 +10,8 @@ use crate::consensus::log_time::SKEW_MS_MAX;
 use crate::releases::too_old;
 
 const CLUSTER: &str = "cluster";
+/// Number of lines of a failed update that a problem quotes. `ctl maintenance status` has more.
+const OUTPUT_LINES: usize = 5;
 const DAY_S: u64 = 86_400;
 /// Remaining days at which a certificate is a problem, and at which that is critical. Renewals begin earlier.
 const CERTIFICATE_DAYS_MIN: u64 = 60;
@@ -78,6 +80,23 @@ pub(super) fn scan(state: &State) -> Vec<Finding> {
     found
 }
 
+/// A paused run, with the output that explains its first failure.
+fn of_maintenance(run: &MaintenanceRun) -> Option<Finding> {
+    let (remedy, failed) = (run.remedy()?, run.failed_hosts().next());
+    let place = failed.map_or_else(String::new, |entry| format!(" at host {}", entry.host));
+    let title = format!("Maintenance run {} is paused{place}", run.number);
+    let mut finding = Finding::new(&kinds::MAINTENANCE_PAUSED, CLUSTER, title).reason(run.reason.as_ref());
+    let lines: Vec<&str> = failed
+        .into_iter()
+        .flat_map(|entry| entry.output.lines())
+        .collect();
+    if !lines.is_empty() {
+        let last = lines[lines.len().saturating_sub(OUTPUT_LINES)..].join(" | ");
+        finding.detail = finding.detail.and(format!("; last output: {last}"));
+    }
+    Some(finding.remedy(remedy))
+}
+
 fn of_cluster(state: &State, sources: &Sources) -> Vec<Finding> {
     let mut found = Vec::new();
     if let Some(name) = &sources.isolated_controller {
@@ -104,6 +123,7 @@ fn of_cluster(state: &State, sources: &Sources) -> Vec<Finding> {
         let finding = Finding::new(&kinds::RESTORE_WAITS, CLUSTER, title);
         found.push(finding.detail(detail).since(recovery.since_ms));
     }
+    found.extend(state.unfinished_maintenance().and_then(of_maintenance));
     if state.awaits_confirmation() {
         let title = "The restore of the cluster needs a confirmation";
         let detail = "VMs that may run on a machine that has not reported cannot start or resume";

@@ -91,6 +91,8 @@ kinds! {
         "clusters have rebooted hosts that wait", "run `ctl host confirm-off --rebooted` unless a rebooted host is a copy";
     FEATURE_LEVEL_HELD = "feature_level_held", Warning, 86_400, None, "the-feature-level-is-held",
         "clusters hold their feature level", "run `ctl cluster set --feature-level auto` when the upgrade is complete";
+    MAINTENANCE_PAUSED = "maintenance_paused", Warning, 15, None, "a-maintenance-run-is-paused",
+        "clusters have a paused maintenance run", "see `ctl maintenance status`";
     NO_HOSTS = "no_hosts", Warning, 3600, None, "the-cluster-has-no-hosts",
         "clusters have no hosts", "add a host with `ctl cluster join-token`";
 

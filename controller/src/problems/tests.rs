@@ -178,6 +178,42 @@ fn a_dead_host_explains_its_vms_controller_and_disks() {
 }
 
 #[test]
+fn a_paused_maintenance_run_shows_its_output_and_remedy() {
+    let mut leader = Leader::new();
+    leader.apply(Kind::StartMaintenance(v1::StartMaintenance::default()));
+    leader.apply(Kind::AdvanceMaintenance(v1::AdvanceMaintenance {
+        run: 1,
+        revision: 1,
+        host: "host1".into(),
+        enter: v1::MaintenanceStep::Downloading.into(),
+        ..v1::AdvanceMaintenance::default()
+    }));
+    assert_eq!(leader.list().problems, []);
+    let order = drover_state::desired(&leader.state, "host1")
+        .update_order
+        .unwrap();
+    leader.apply(Kind::ReportUpdates(v1::ReportUpdatesRequest {
+        host: "host1".into(),
+        boot_id: order.boot_id,
+        updates: None,
+        result: Some(v1::UpdateResult {
+            order: order.id,
+            failed: true,
+            output: "Reading package lists\nE: no space left".into(),
+        }),
+    }));
+    let problem = leader.problem("maintenance_paused", "cluster");
+    assert_eq!(problem.title, "Maintenance run 1 is paused at host host1");
+    assert!(
+        problem
+            .detail
+            .ends_with("last output: Reading package lists | E: no space left"),
+        "{problem:?}"
+    );
+    assert!(problem.remedy.contains("`ctl maintenance resume`"), "{problem:?}");
+}
+
+#[test]
 fn a_warnings_detail_does_not_repeat_its_title() {
     let mut leader = Leader::new();
     leader.sources.availability.warnings = vec![AvailabilityWarning {

@@ -21,6 +21,7 @@ mod host_problems;
 mod lease_changes;
 pub mod levels;
 mod links;
+mod maintenance;
 mod members;
 pub mod migrations;
 mod operations;
@@ -120,6 +121,8 @@ pub fn spawn(consensus: &Consensus, memory: &Arc<LeaderMemory>) -> JoinSet<()> {
         consensus,
         cluster_shutdown::ClusterShutdown::new(memory.clone()),
     );
+    let maintenance = maintenance::Maintenance::new(consensus.clone(), memory.clone());
+    start(&mut tasks, consensus, maintenance);
     start(&mut tasks, consensus, host_problems::HostProblems(memory.clone()));
     start(&mut tasks, consensus, pool_space::PoolSpace(memory.clone()));
     start(&mut tasks, consensus, trash::Trash::new(memory.clone()));

@@ -41,7 +41,13 @@ impl Reconciler for Shutdowns {
             }
             let Some(spec) = vm.spec.as_ref() else { continue };
             let request = (spec.name.clone(), epoch_of(vm), vm.shutdown);
-            let since = before.get(&request).copied().unwrap_or(now.instant);
+            // A request that the guest has taken along in a migration keeps its time.
+            let is_carried = vm.shutdown == vm.handed_over_shutdown;
+            let first = (spec.name.clone(), if is_carried { 0 } else { request.1 }, 0);
+            let seen = before
+                .range(first..=request.clone())
+                .rfind(|((.., number), _)| *number == vm.shutdown);
+            let since = seen.map_or(now.instant, |(_, since)| *since);
             if now.instant.saturating_duration_since(since) >= Duration::from_millis(vm.force_after_ms) {
                 commands.push(Kind::ForceOffVm(ForceOffVm {
                     vm: spec.name.clone(),

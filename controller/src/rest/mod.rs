@@ -52,6 +52,7 @@ mod images;
 mod known_query;
 mod list;
 mod load;
+mod maintenance;
 mod migrations;
 mod networks;
 mod notify;
@@ -144,6 +145,7 @@ fn routes() -> OpenApiRouter<Rest> {
         ("operations", operations::routes()),
         ("hosts", hosts::routes()),
         ("hosts", bmc::routes()),
+        ("maintenance", maintenance::routes()),
         ("load", load::routes()),
         ("volumes", volumes::routes()),
         ("volumes", volume_export::routes()),

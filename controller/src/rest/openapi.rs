@@ -37,7 +37,7 @@ const ABOUT: &str = "The operations of a Drover cluster, in JSON. Objects have t
      `null`. Send a token in the header `Authorization: Bearer TOKEN`.";
 
 /// Descriptions of the path parameters.
-const NAMES: [(&str, &str); 23] = [
+const NAMES: [(&str, &str); 24] = [
     ("vm", "Name of the VM"),
     ("host", "Name of the host"),
     ("controller", "Name of the controller"),
@@ -66,6 +66,7 @@ const NAMES: [(&str, &str); 23] = [
         "entry",
         "ID of an entry of the trash, such as `db@7`, or its name",
     ),
+    ("run", "Number of the maintenance run"),
     ("id", "ID of the object"),
 ];
 

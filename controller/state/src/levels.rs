@@ -374,6 +374,12 @@ pub const ID_COUNTER: u32 = 5;
 /// No VM migrates to a host whose installed VMM is older than the previous release.
 pub const OLD_VMMS: u32 = 5;
 
+/// A VM with a pending shutdown can migrate, unless it is about to be forced off.
+pub const IGNORED_SHUTDOWNS: u32 = 5;
+
+/// After maintenance a VM returns to the first host that it has left, also after a shutdown, unless a user has placed it since.
+pub const LATER_DECISIONS: u32 = 5;
+
 /// The level that a controller needs to apply the command: the highest of its kind, its fields and their values.
 pub fn level_of(kind: &Kind) -> u32 {
     let of_values = match kind {

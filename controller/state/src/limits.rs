@@ -360,6 +360,10 @@ pub const DEADLINE_MS_MAX: u64 = 7 * 24 * 3_600_000;
 pub const DRAIN_MS: u64 = 30 * 60_000;
 /// The longest timeout for a drain, in ms: a week.
 pub const DRAIN_MS_MAX: u64 = DEADLINE_MS_MAX;
+/// Maximum number of maintenance runs that are kept. One of 1,000 hosts takes about 100 KiB.
+pub const MAINTENANCE_RUNS_MAX: usize = 20;
+/// Maximum number of hosts that a maintenance run takes out at a time.
+pub const MAINTENANCE_PARALLEL_MAX: u32 = 64;
 /// How long a guest may take to shut down during a drain, in ms.
 pub const SHUTDOWN_MS: u64 = 3 * 60_000;
 /// The highest bandwidth cap, MiB/s.

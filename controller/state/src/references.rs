@@ -8,7 +8,8 @@
 //! | --- | --- | --- |
 //! | snapshot → VM | stays, with the VM's last labels; the response and the event report it | by UUID |
 //! | migration, event → VM | stays; an active migration ends first | by UUID |
-//! | drain, port forward → VM | removed | |
+//! | drain, maintenance run, port forward → VM | removed | |
+//! | maintenance run, its schedule → host | stays; the run skips the host | by name |
 //! | `retired`, agents' reports, leader's freezes, forecasts, shutdown timers → VM | stays | by epoch, which continues |
 //! | VM → volume, network, image, its host, its pin, the snapshot to restore | refused | |
 //! | volume of UEFI variables → VM | removed, with its content | |

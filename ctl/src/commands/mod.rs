@@ -4,6 +4,7 @@ pub mod alert;
 pub mod audit;
 pub mod backup;
 pub mod ca;
+mod calendar;
 pub mod ceph;
 pub mod cluster;
 pub mod controller;

@@ -1,6 +1,6 @@
 //! Tables of hosts.
 
-use drover_views::{HostCephView, HostState, HostView, PoolView, VmmView};
+use drover_views::{HostCephView, HostState, HostUpdatesView, HostView, PoolView, VmmView};
 
 use super::cell::{addresses, dash, joined};
 use crate::output::{Detailed, Tabular};
@@ -54,8 +54,34 @@ fn bmc_line(host: &HostView) -> String {
     dash(host.bmc.as_deref()) + &check + &problem
 }
 
+/// One word, such as `12,drover,reboot`.
+fn updates_cell(updates: &HostUpdatesView) -> String {
+    let mut cell = (updates.packages).map_or_else(|| "unknown".to_owned(), |count| count.to_string());
+    if updates.drover_packages > Some(0) {
+        cell += ",drover";
+    }
+    if updates.reboot_needed || updates.ceph_restart_needed {
+        cell += ",reboot";
+    }
+    cell
+}
+
+fn updates_line(updates: &HostUpdatesView) -> String {
+    let mut parts = vec![match (updates.packages, updates.drover_packages) {
+        (Some(count), Some(own @ 1..)) => format!("{count} pending, and {own} of Drover"),
+        (Some(count), _) => format!("{count} pending"),
+        (None, _) => format!("unknown: {}", dash(updates.problem.as_deref())),
+    }];
+    parts.extend(updates.reboot_needed.then(|| "a reboot is needed".to_owned()));
+    parts.extend((updates.ceph_restart_needed).then(|| "Ceph's daemons need a restart".to_owned()));
+    parts.extend((!updates.kernel.is_empty()).then(|| format!("running kernel {}", updates.kernel)));
+    parts.join("; ")
+}
+
 impl Tabular for HostView {
-    const HEAD: &'static [&'static str] = &["NAME", "STATE", "VMS", "VCPUS", "MEMORY", "AGENT", "VERSION"];
+    const HEAD: &'static [&'static str] = &[
+        "NAME", "STATE", "VMS", "VCPUS", "MEMORY", "AGENT", "VERSION", "UPDATES",
+    ];
 
     fn id(&self) -> &str {
         &self.name
@@ -79,6 +105,7 @@ impl Tabular for HostView {
             format!("{}/{}MiB", self.used_memory_mib, self.memory_mib),
             self.agent_addr.clone(),
             self.version.clone(),
+            dash(self.updates.as_ref().map(updates_cell).as_deref()),
         ]
     }
 }
@@ -125,7 +152,16 @@ impl Detailed for HostView {
                 .as_ref()
                 .map_or_else(String::new, |why| format!(": {}", why.line()));
             fields.push(("drain", format!("{}{why}", drain.phase)));
-            fields.extend(drain.vms.iter().map(|vm| ("", vm.line())));
+            fields.extend(
+                drain
+                    .vms
+                    .iter()
+                    .map(|vm| match vm.restarting && vm.reason.is_none() {
+                        true => ("", format!("{}, and does not run again yet", vm.line())),
+                        false => ("", vm.line()),
+                    }),
+            );
+            fields.extend(drain.waits.iter().map(|why| ("", why.line())));
             fields.extend(
                 drain
                     .side_effects
@@ -171,6 +207,12 @@ impl Detailed for HostView {
             ("migration ip", self.migration_ip.clone()),
             ("bandwidth", bandwidth_line(self)),
             ("version", self.version.clone()),
+            (
+                "updates",
+                self.updates
+                    .as_ref()
+                    .map_or_else(|| "unknown".to_owned(), updates_line),
+            ),
             ("vmm", dash(self.vmm.as_ref().map(VmmView::line).as_deref())),
             ("device model", self.device_model.to_string()),
             ("boot id", self.boot_id.clone()),

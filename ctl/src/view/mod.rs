@@ -12,6 +12,7 @@ mod forecast;
 mod host;
 mod image;
 mod load;
+pub mod maintenance;
 mod migration;
 mod network;
 mod notify;
@@ -52,6 +53,10 @@ mod tests {
             v1::FirewallPolicy::default(),
         ));
         check(&drover_views::CephDaemonView::from(v1::CephDaemon::default()));
+        check(&super::maintenance::RunRow::from(v1::MaintenanceRun::default()));
+        check(&drover_views::MaintenanceHostView::from(
+            v1::MaintenanceHost::default(),
+        ));
         check(&MemberView::from(v1::Member::default()));
         check(&MigrationView::from(v1::Migration::default()));
         check(&NetworkView::from(v1::Network::default()));

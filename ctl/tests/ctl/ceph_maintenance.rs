@@ -1,12 +1,12 @@
 //! Drains, maintenance runs and removals of hosts that run Ceph.
 
+use drover_proto::v1::MaintenanceStep::Draining;
 use drover_proto::v1::{self, CephPhase, DrainPhase};
 
 use crate::ceph::{dead_disk, status};
-use crate::cluster::host;
 use crate::fake::Fake;
 use crate::host::drained;
-use crate::maintenance::maintenance_run;
+use crate::maintenance::{done, running, script, spawn};
 
 /// host1 with an OSD, and an ended drain that `change` modifies.
 fn storage_host(change: impl FnOnce(&mut v1::Drain)) -> Fake {
@@ -14,16 +14,6 @@ fn storage_host(change: impl FnOnce(&mut v1::Drain)) -> Fake {
     fake.state().feature_level = 4;
     fake.state().hosts[0].ceph.get_or_insert_default().osds = 1;
     change(fake.state().hosts[0].drain.as_mut().unwrap());
-    fake
-}
-
-/// Two drained storage hosts. Only host2 has a monitor.
-fn two_storage_hosts() -> Fake {
-    let fake = storage_host(|_| {});
-    let mut second = fake.state().hosts[0].clone();
-    second.spec = host("host2").spec;
-    second.ceph.get_or_insert_default().monitors = 1;
-    fake.state().hosts.push(second);
     fake
 }
 
@@ -54,9 +44,25 @@ fn the_wait_the_dry_run_and_the_host_show_the_obstacle() {
 }
 
 #[test]
-fn a_run_executes_nothing_on_a_host_that_ceph_needs() {
-    let fake = drained(DrainPhase::Failed, Some(obstacle()));
-    let ended = maintenance_run(&fake, "", "echo rebooted");
+fn a_run_shows_the_obstacle_and_warns_if_ceph_was_not_asked() {
+    let fake = storage_host(|drain| {
+        drain.set_phase(DrainPhase::Moving);
+        drain.ceph_obstacle = Some(obstacle());
+    });
+    script(&fake, [running(&[Draining])]);
+    let mut ctl = spawn(fake.ctl("maintenance run --update"));
+    ctl.await_note("waiting for host1 to be empty: osd.2 on host3 is down");
+    let mut drain = fake.state().hosts[0].drain.clone().unwrap();
+    (drain.phase, drain.ignore_ceph) = (DrainPhase::Empty.into(), true);
+    fake.state().hosts[0].drain = Some(drain);
+    ctl.await_note("warning: Ceph was not asked");
+    script(&fake, [done(1)]);
+    assert_eq!(ctl.end().code, Some(0));
+}
+
+#[test]
+fn a_drain_that_ceph_has_refused_advises_its_status() {
+    let ended = drained(DrainPhase::Failed, Some(obstacle())).run("host drain host1");
     assert_eq!((ended.code, ended.stdout.as_str()), (Some(4), ""));
     assert!(
         ended.stderr.contains("`ctl ceph status`") && !ended.stderr.contains("--on-stuck"),
@@ -80,9 +86,12 @@ fn ceph_is_ignored_only_on_request() {
     for (option, is_ignored) in [("", false), ("--ignore-ceph", true)] {
         let fake = storage_host(|_| {});
         fake.run(&format!("host drain host1 --no-wait {option}"));
-        maintenance_run(&fake, option, "true");
+        script(&fake, [done(1)]);
+        fake.run(&format!("maintenance run --update {option}"));
         fake.run(&format!("host remove host1 {option}"));
-        assert_eq!(fake.state().ignore_ceph, [is_ignored; 3]);
+        assert_eq!(fake.state().ignore_ceph, [is_ignored; 2]);
+        let options = fake.state().maintenance.starts[0].options.clone().unwrap();
+        assert_eq!(options.ignore_ceph, is_ignored);
     }
 }
 
@@ -105,45 +114,6 @@ fn a_restore_waits_for_the_permit_and_warns_of_its_own_dead_disk() {
         "warning: osd.3 on host1 is down; see `ctl ceph status`\n"
     );
     assert_eq!(ended.code, Some(0));
-}
-
-#[test]
-fn a_run_takes_storage_hosts_alone_and_monitors_first() {
-    for (options, first) in [
-        ("", "host2\n"),
-        ("--parallel 2", "host2\n"),
-        ("--hosts host1,host2", "host1\n"),
-    ] {
-        let ended = maintenance_run(&two_storage_hosts(), options, "echo $DROVER_HOST; false");
-        assert_eq!(ended.stdout, first, "{ended:?}");
-    }
-}
-
-#[test]
-fn a_run_continues_with_the_storage_host_that_it_left_drained() {
-    let fake = two_storage_hosts();
-    let ended = maintenance_run(&fake, "--hosts host1,host2", "echo $DROVER_HOST; false");
-    assert_eq!(ended.stdout, "host1\n", "{ended:?}");
-    fake.state().hosts[1].cordon.get_or_insert_default().reason = "maintenance run".into();
-    let ended = maintenance_run(&fake, "--hosts host1,host2", "echo $DROVER_HOST; false");
-    assert_eq!(ended.stdout, "host2\n", "{ended:?}");
-    // A failed drain without the permit blocks no other host.
-    fake.state().hosts[1].drain.as_mut().unwrap().phase = DrainPhase::Failed.into();
-    let ended = maintenance_run(&fake, "--hosts host1,host2", "echo $DROVER_HOST; false");
-    assert_eq!(ended.stdout, "host1\n", "{ended:?}");
-}
-
-#[test]
-fn a_run_that_is_continued_as_advised_still_takes_monitors_first() {
-    let fake = two_storage_hosts();
-    let exec = "echo $DROVER_HOST; false";
-    assert_eq!(maintenance_run(&fake, "", exec).stdout, "host2\n");
-    let other = maintenance_run(&fake, "", "true");
-    assert!(other.stderr.contains("--hosts host1,host2,"), "{other:?}");
-    assert_eq!(
-        maintenance_run(&fake, "--hosts host1,host2", exec).stdout,
-        "host2\n"
-    );
 }
 
 #[test]

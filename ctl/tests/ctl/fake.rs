@@ -1,6 +1,6 @@
 //! A controller without a cluster: it answers over real mutual TLS what a test told it to, and remembers what it was asked.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, VecDeque};
 use std::net::{SocketAddr, TcpListener};
 use std::path::{Path, PathBuf};
 use std::pin::Pin;
@@ -92,6 +92,8 @@ pub struct State {
     pub created_within: Vec<String>,
     /// Backups of VMs.
     pub backups: Backups,
+    /// The only maintenance run.
+    pub maintenance: Maintenance,
     /// The request that last added or changed a notification target.
     pub notify_target: Option<v1::SetNotifyTargetRequest>,
     /// Hosts.
@@ -180,6 +182,48 @@ pub struct Backups {
     pub failing: Option<String>,
     pub prunes: Vec<v1::PruneVmBackupsRequest>,
     pub protections: Vec<v1::ProtectVmBackupRequest>,
+}
+
+/// What the controller knows and was asked about maintenance runs.
+#[derive(Default)]
+pub struct Maintenance {
+    /// The revisions of the only run so far. A watcher sees each of them.
+    pub revisions: Vec<v1::MaintenanceRun>,
+    /// Later revisions. Each report, and each start but the first, adds one.
+    pub coming: VecDeque<v1::MaintenanceRun>,
+    /// The answers to the next starts.
+    pub refusals: Vec<ApiError>,
+    /// The starts that were accepted.
+    pub starts: Vec<v1::StartMaintenanceRequest>,
+    pub watches: Vec<v1::WatchMaintenanceRequest>,
+    pub reports: Vec<v1::ReportMaintenanceCommandRequest>,
+    pub pauses: Vec<v1::PauseMaintenanceRequest>,
+    pub resumptions: Vec<v1::ResumeMaintenanceRequest>,
+    pub schedule: Option<v1::MaintenanceSchedule>,
+}
+
+impl Maintenance {
+    /// Stands for the ID of the last start's client in a run.
+    pub const CLIENT: &str = "starter";
+
+    /// The revision after `seen`, or the last one.
+    fn after(&self, seen: u64) -> Result<v1::MaintenanceRun, ApiError> {
+        let revision = seen.saturating_add(1).min(self.revisions.len() as u64);
+        let index = revision.checked_sub(1);
+        let index = index.ok_or_else(|| ApiError::new(Code::MaintenanceNotFound, "there is no run"))?;
+        let mut run = self.revisions[index as usize].clone();
+        run.revision = revision;
+        let starter = self.starts.last().and_then(|start| start.client.as_ref());
+        if let Some(client) = starter.filter(|_| run.client == Self::CLIENT) {
+            run.client.clone_from(&client.id);
+        }
+        Ok(run)
+    }
+
+    fn advance(&mut self) -> Result<v1::MaintenanceRun, ApiError> {
+        self.revisions.extend(self.coming.pop_front());
+        self.after(u64::MAX)
+    }
 }
 
 impl State {
@@ -960,6 +1004,117 @@ impl Controller for Service {
         let state = self.enter("plan_drain", "")?;
         let plan = state.drain_plan.clone();
         answer(state, plan)
+    }
+
+    async fn start_maintenance(
+        &self,
+        request: Request<v1::StartMaintenanceRequest>,
+    ) -> Answer<v1::MaintenanceRun> {
+        let mut state = self.enter("start_maintenance", &request.get_ref().request_id)?;
+        let maintenance = &mut state.maintenance;
+        if let Some(refusal) = maintenance.refusals.pop() {
+            return Err(refusal.into());
+        }
+        maintenance.starts.push(request.into_inner());
+        Ok(Response::new(match maintenance.starts.len() {
+            1 => maintenance.after(0)?,
+            _ => maintenance.advance()?,
+        }))
+    }
+
+    async fn plan_maintenance(&self, _: Request<v1::StartMaintenanceRequest>) -> Answer<v1::MaintenanceRun> {
+        Ok(Response::new(
+            self.enter("plan_maintenance", "")?.maintenance.after(0)?,
+        ))
+    }
+
+    async fn list_maintenance(
+        &self,
+        _: Request<v1::ListMaintenanceRequest>,
+    ) -> Answer<v1::ListMaintenanceResponse> {
+        let state = self.enter("list_maintenance", "")?;
+        Ok(Response::new(v1::ListMaintenanceResponse {
+            runs: Vec::from_iter(state.maintenance.after(u64::MAX)),
+            schedule: state.maintenance.schedule.clone(),
+        }))
+    }
+
+    async fn watch_maintenance(
+        &self,
+        request: Request<v1::WatchMaintenanceRequest>,
+    ) -> Answer<v1::MaintenanceRun> {
+        let (seen, wait_ms) = (request.get_ref().seen_revision, request.get_ref().wait_ms);
+        self.enter("watch_maintenance", "")?
+            .maintenance
+            .watches
+            .push(request.into_inner());
+        let until = Instant::now() + Duration::from_millis(wait_ms.into());
+        loop {
+            let run = self.0.lock().unwrap().maintenance.after(seen)?;
+            if run.revision != seen || Instant::now() >= until {
+                return Ok(Response::new(run));
+            }
+            tokio::time::sleep(Duration::from_millis(5)).await;
+        }
+    }
+
+    async fn pause_maintenance(
+        &self,
+        request: Request<v1::PauseMaintenanceRequest>,
+    ) -> Answer<v1::MaintenanceRun> {
+        let mut state = self.enter("pause_maintenance", &request.get_ref().request_id)?;
+        let mut run = state.maintenance.after(u64::MAX)?;
+        run.set_state(v1::MaintenanceState::Paused);
+        if run.client == request.get_ref().client {
+            run.client.clear();
+        }
+        state.maintenance.pauses.push(request.into_inner());
+        answer(state, run)
+    }
+
+    async fn resume_maintenance(
+        &self,
+        request: Request<v1::ResumeMaintenanceRequest>,
+    ) -> Answer<v1::MaintenanceRun> {
+        let mut state = self.enter("resume_maintenance", &request.get_ref().request_id)?;
+        state.maintenance.resumptions.push(request.into_inner());
+        Ok(Response::new(state.maintenance.after(0)?))
+    }
+
+    async fn abort_maintenance(
+        &self,
+        request: Request<v1::AbortMaintenanceRequest>,
+    ) -> Answer<v1::MaintenanceRun> {
+        let state = self.enter("abort_maintenance", &request.get_ref().request_id)?;
+        let mut run = state.maintenance.after(u64::MAX)?;
+        run.set_state(v1::MaintenanceState::Aborted);
+        answer(state, run)
+    }
+
+    async fn report_maintenance_command(
+        &self,
+        request: Request<v1::ReportMaintenanceCommandRequest>,
+    ) -> Answer<v1::MaintenanceRun> {
+        let mut state = self.enter("report_maintenance_command", &request.get_ref().request_id)?;
+        state.maintenance.reports.push(request.into_inner());
+        Ok(Response::new(state.maintenance.advance()?))
+    }
+
+    async fn set_maintenance_schedule(
+        &self,
+        request: Request<v1::SetMaintenanceScheduleRequest>,
+    ) -> Answer<v1::MaintenanceScheduleChange> {
+        let mut state = self.enter("set_maintenance_schedule", &request.get_ref().request_id)?;
+        let schedule = request.into_inner().schedule;
+        state.maintenance.schedule.clone_from(&schedule);
+        let side_effects = Vec::new();
+        answer(
+            state,
+            v1::MaintenanceScheduleChange {
+                schedule,
+                side_effects,
+            },
+        )
     }
 
     async fn set_host_labels(&self, request: Request<v1::SetHostLabelsRequest>) -> Answer<v1::Host> {

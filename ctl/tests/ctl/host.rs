@@ -188,49 +188,36 @@ fn a_cordoned_host_says_so_in_the_list_with_who_wants_it_and_what_ends_it() {
 }
 
 #[test]
-fn a_maintenance_run_stops_at_the_first_failure_and_the_same_command_goes_on_from_there() {
-    let fake = drained(v1::DrainPhase::Empty, None);
-    let second = v1::Host {
-        drain: fake.state().hosts[0].drain.clone(),
-        ..host("host2")
+fn pending_updates_are_listed_and_shown_and_unknown_is_not_zero() {
+    let pending = v1::HostUpdates {
+        packages: 12,
+        drover_packages: 2,
+        reboot_needed: true,
+        ..Default::default()
     };
-    fake.state().hosts.push(second);
-    let log = fake.dir.path().join("log");
-    let gate = fake.dir.path().join("gate");
-    let exec = format!(
-        "echo $DROVER_HOST >> {}; test $DROVER_HOST = host1 || test -e {}",
-        log.display(),
-        gate.display()
-    );
-    let run = |more: &[&str]| {
-        let mut ctl = fake.ctl("maintenance run --settle 1ms --exec");
-        let dev = fake.dir.path().join("state/dev");
-        Ended::new(
-            ctl.arg(&exec)
-                .args(more)
-                .env("DROVER_DEV_DIR", dev)
-                .output()
-                .unwrap(),
-        )
+    let unknown = v1::HostUpdates {
+        problem: "the mirror is away".into(),
+        ..Default::default()
     };
-    let stopped = run(&[]);
-    assert!(
-        stopped.code == Some(1) && stopped.stderr.contains("host2: the command failed"),
-        "{stopped:?}"
-    );
-    let other = run(&["--hosts", "host2"]);
-    assert!(
-        other.code == Some(4) && other.stderr.contains("--anew"),
-        "{other:?}"
-    );
-    assert_eq!(run(&["--hosts", "host9"]).code, Some(3));
-    std::fs::write(&gate, "").unwrap();
-    let went_on = run(&[]);
-    assert!(
-        went_on.code == Some(0) && went_on.stderr.contains("host1 is already done"),
-        "{went_on:?}"
-    );
-    assert_eq!(std::fs::read_to_string(&log).unwrap(), "host1\nhost2\nhost2\n");
+    let fake = Fake::start();
+    for (updates, cell, line) in [
+        (None, " -", " unknown\n"),
+        (Some(v1::HostUpdates::default()), " 0", " 0 pending\n"),
+        (
+            Some(pending),
+            " 12,drover,reboot",
+            " 12 pending, and 2 of Drover; a reboot is needed\n",
+        ),
+        (Some(unknown), " unknown", " unknown: the mirror is away\n"),
+    ] {
+        fake.state().hosts = vec![v1::Host {
+            updates,
+            ..host("host1")
+        }];
+        let (listed, shown) = (fake.run("host list").stdout, fake.run("host show host1").stdout);
+        assert!(listed.trim_end().ends_with(cell), "{listed}");
+        assert!(shown.contains(line), "{shown}");
+    }
 }
 
 #[test]

@@ -1,194 +1,399 @@
-//! Drains, maintenance runs, placement and the cluster's policy.
+//! `ctl maintenance` without `--exec`: its requests, its notes, its results and its exit codes.
 
-use drover_proto::v1::{self, DrainPhase};
+use std::io::{BufRead, BufReader};
+use std::process::{Child, Command, Stdio};
+use std::sync::mpsc::{Receiver, channel};
+use std::time::Duration;
 
-use crate::cluster::host;
-use crate::fake::{Ended, Fake, migration, vm};
+use drover_proto::v1::MaintenanceStep::{self, *};
+use drover_proto::v1::{self, DrainPhase, MaintenanceState};
+use drover_proto::{ApiError, Code};
+use nix::sys::signal::{Signal, kill};
+use nix::unistd::Pid;
+use serde_json::json;
+
+use crate::fake::{Ended, Fake};
 use crate::host::drained;
 
-pub fn maintenance_run(fake: &Fake, options: &str, exec: &str) -> Ended {
-    let mut ctl = fake.ctl(&format!("maintenance run --settle 1ms {options} --exec"));
-    ctl.arg(exec)
-        .env("DROVER_DEV_DIR", fake.dir.path().join("state/dev"));
-    Ended::new(ctl.output().unwrap())
+const UPDATE: &str = "maintenance run --update";
+
+/// A `ctl` that runs beside the test.
+pub struct Spawned {
+    child: Child,
+    lines: Receiver<String>,
+    stderr: String,
 }
 
-#[test]
-fn a_command_that_times_out_is_killed_with_its_descendants() {
-    let fake = drained(DrainPhase::Empty, None);
-    // The output is read to its end, which comes only when `sleep` has ended too.
-    let ended = maintenance_run(&fake, "--timeout 1s", "(sleep 600; echo survived); true");
-    assert!(
-        ended.stderr.contains("was killed; the host stays drained"),
-        "{ended:?}"
-    );
-    assert_eq!((ended.stdout.as_str(), fake.calls("restore_host")), ("", 0));
+pub fn spawn(mut ctl: Command) -> Spawned {
+    let mut child = ctl.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
+    let (sender, lines) = channel();
+    let said = BufReader::new(child.stderr.take().unwrap());
+    std::thread::spawn(move || {
+        said.lines()
+            .try_for_each(|line| sender.send(line.unwrap() + "\n"))
+    });
+    let stderr = String::new();
+    Spawned { child, lines, stderr }
 }
 
-#[test]
-fn a_maintenance_run_takes_only_the_hosts_with_the_label() {
-    let fake = drained(DrainPhase::Empty, None);
-    fake.state().hosts[0].labels = vec!["rack=a".into()];
-    fake.state().hosts.push(host("host2"));
-    let none = maintenance_run(&fake, "--label rack=b", "true");
-    assert!(
-        none.code == Some(3) && none.stderr.contains("no host has the label rack=b"),
-        "{none:?}"
-    );
-    let ended = maintenance_run(&fake, "--label rack=a", "echo $DROVER_HOST");
-    assert_eq!(ended.stdout, "host1\nhost1 is done\n", "{ended:?}");
-}
+impl Spawned {
+    /// Waits until the standard error contains `text`.
+    pub fn await_note(&mut self, text: &str) {
+        while !self.stderr.contains(text) {
+            match self.lines.recv_timeout(Duration::from_secs(20)) {
+                Ok(line) => self.stderr += &line,
+                Err(error) => {
+                    self.signal(Signal::SIGKILL);
+                    panic!("{text:?} is missing ({error}): {}", self.stderr);
+                }
+            }
+        }
+    }
 
-#[test]
-fn a_failed_drain_advises_what_helps_against_its_reason() {
-    for (code, advice, stop_helps) in [
-        ("host_down", "ctl host confirm-off host1", false),
-        ("no_host_fits", "ctl placement explain", true),
-        ("deadline_exceeded", "--deadline", true),
-    ] {
-        let why = v1::Reason {
-            code: code.into(),
-            message: "why".into(),
-            details: Vec::new(),
-        };
-        let said = drained(DrainPhase::Failed, Some(why))
-            .run("host drain host1")
-            .stderr;
-        assert!(
-            said.contains(advice) && said.contains("ctl host restore host1"),
-            "{said}"
-        );
-        assert_eq!(said.contains("--on-stuck stop"), stop_helps, "{said}");
+    pub fn signal(&self, signal: Signal) {
+        kill(Pid::from_raw(i32::try_from(self.child.id()).unwrap()), signal).unwrap();
+    }
+
+    pub fn end(mut self) -> Ended {
+        let ended = Ended::new(self.child.wait_with_output().unwrap());
+        self.stderr.extend(self.lines);
+        Ended {
+            stderr: self.stderr,
+            ..ended
+        }
     }
 }
 
-#[test]
-fn a_dry_run_shows_the_plan_says_that_its_times_are_assumed_and_drains_nothing() {
-    let fake = Fake::start();
-    fake.state().drain_plan = v1::DrainPlan {
-        host: "host1".into(),
-        moves: vec![v1::PlannedMove {
-            vm: "db".into(),
-            to: "host2".into(),
-            expected_ms: 2_300,
-            ..Default::default()
-        }],
-        expected_ms: 2_300,
-        no_spare: None,
-        times_assumed: true,
-        ceph_obstacle: None,
-        data: vec![v1::PlannedData {
-            description: "snapshot nightly of db".into(),
-            ..Default::default()
-        }],
-        side_effects: Vec::new(),
+pub fn reason(code: Code, message: &str) -> Option<v1::Reason> {
+    Some(ApiError::new(code, message).into())
+}
+
+/// Run 7, with host1, host2 and so on in these steps.
+pub fn running(steps: &[MaintenanceStep]) -> v1::MaintenanceRun {
+    let entry = |(step, number): (&MaintenanceStep, u32)| v1::MaintenanceHost {
+        host: format!("host{number}"),
+        step: (*step).into(),
+        began_ms: u64::from((Draining..=Done).contains(step)),
+        ..Default::default()
     };
-    let ended = fake.run("host drain host1 --dry-run");
-    assert!(ended.stdout.contains("host2"), "{ended:?}");
-    let notes = "1 of 1 VMs can be migrated, in about 2.3 s\nThe times are assumed";
-    assert!(ended.stderr.contains(notes), "{ended:?}");
+    v1::MaintenanceRun {
+        number: 7,
+        state: MaintenanceState::Running.into(),
+        hosts: steps.iter().zip(1..).map(entry).collect(),
+        ..Default::default()
+    }
+}
+
+pub fn done(hosts: usize) -> v1::MaintenanceRun {
+    in_state(running(&vec![Done; hosts]), MaintenanceState::Done, None)
+}
+
+pub fn in_state(
+    run: v1::MaintenanceRun,
+    state: MaintenanceState,
+    reason: Option<v1::Reason>,
+) -> v1::MaintenanceRun {
+    v1::MaintenanceRun {
+        state: state.into(),
+        reason,
+        ..run
+    }
+}
+
+/// The run, paused because the step of host1 has failed.
+pub fn failed(mut run: v1::MaintenanceRun, code: Code) -> v1::MaintenanceRun {
+    run.hosts[0].failure = reason(code, "it broke");
+    in_state(run, MaintenanceState::Paused, reason(code, "it broke"))
+}
+
+/// Adds revisions of the run.
+pub fn script(fake: &Fake, revisions: impl IntoIterator<Item = v1::MaintenanceRun>) {
+    let mut state = fake.state();
+    state.feature_level = 5;
+    state.maintenance.revisions.extend(revisions);
+}
+
+fn cluster(revisions: impl IntoIterator<Item = v1::MaintenanceRun>) -> Fake {
+    let fake = drained(DrainPhase::Empty, None);
+    script(&fake, revisions);
+    fake
+}
+
+#[test]
+fn a_run_notes_each_step_once_and_says_which_hosts_have_rebooted() {
+    let mut first = running(&[Ready, Ready]);
+    first.unpatched_controllers = vec!["c3".into()];
+    let mut waiting = running(&[Verifying, Ready]);
+    waiting.hosts[0].waits_for = reason(Code::HostDegraded, "its pool is missing");
+    let mut last = done(2);
+    (last.hosts[0].packages, last.hosts[0].rebooted) = (3, true);
+    let steps = [Draining, Draining, Updating].map(|step| running(&[step, Ready]));
+    let rest = [waiting.clone(), waiting, running(&[Verifying, Ready]), last];
+    let fake = cluster([first].into_iter().chain(steps).chain(rest));
+    fake.state().hosts[0].drain.as_mut().unwrap().remaining_data = "2 volumes".into();
+    let ended = fake.run(UPDATE);
+    let notes = "\
+maintenance run 7 continues without this command; `ctl maintenance status` shows it
+these controllers stay unpatched, because their machines have no agent: c3
+host1 waits for its turn
+host2 waits for its turn
+host1 is being drained
+db migrated to host2
+warning: data stays on host1, and is unavailable while that host is off: 2 volumes
+host1 is drained, and is being updated
+host1 is being checked
+host1: its pool is missing
+";
+    let result = "\
+host1 is done: 3 packages updated, rebooted
+host2 is done: not rebooted
+maintenance run 7 is done: 2 of 2 hosts maintained, 1 rebooted
+";
+    assert_eq!(
+        (ended.code, &*ended.stderr, &*ended.stdout),
+        (Some(0), notes, result)
+    );
+}
+
+#[test]
+fn the_options_of_a_run_reach_the_cluster() {
+    let fake = cluster([running(&[Queued])]);
+    let options = "--hosts b,a --skip c --on-stuck stop --rotate --with-drover --timeout 5m --anew --no-wait";
+    assert_eq!(
+        fake.run(&format!("{UPDATE} {options} -o json")).json()["state"],
+        "running"
+    );
+    let start = fake.state().maintenance.starts[0].clone();
+    let options = v1::MaintenanceOptions {
+        hosts: vec!["b".into(), "a".into()],
+        skip: vec!["c".into()],
+        parallel: 1,
+        on_stuck: v1::OnStuck::Stop.into(),
+        rotate: true,
+        with_drover: true,
+        timeout_ms: 300_000,
+        ..Default::default()
+    };
+    assert_eq!(
+        (start.options, start.client, start.anew),
+        (Some(options), None, true)
+    );
+    assert_eq!(fake.calls("watch_maintenance"), 0);
+}
+
+#[test]
+fn options_that_do_not_go_together_are_rejected() {
+    let fake = cluster([done(1)]);
+    for line in [
+        "run",
+        "run --update --exec true",
+        "run --exec true --with-drover",
+        "run --exec true --no-wait",
+        "run --update --settle 1s",
+        "run --update --rotate --parallel 2",
+        "schedule --rotate",
+        "schedule --days sun",
+        "schedule --at 24:00",
+        "schedule --off --at 03:00",
+        "schedule --off --window 1h",
+        "schedule --off --timeout 1h",
+    ] {
+        assert_eq!(fake.run(&format!("maintenance {line}")).code, Some(2), "{line}");
+    }
+}
+
+#[test]
+fn an_older_cluster_is_told_which_feature_level_runs_need() {
+    let ended = Fake::start().run(UPDATE);
     assert!(
-        ended.stdout.contains("snapshot nightly of db") && ended.stderr.contains("--with-data"),
+        ended.stderr.contains("maintenance needs feature level 5"),
         "{ended:?}"
     );
-    assert_eq!(
-        fake.run("host drain host1 --dry-run -o json").json()["times_assumed"],
-        true
-    );
-    let notes = fake.run("host drain host1 --dry-run --with-data").stderr;
-    assert!(
-        notes.contains("can be migrated\n") && notes.contains("the drain takes about 2.3 s"),
-        "{notes}"
-    );
-    assert_eq!(fake.calls("drain_host"), 0);
 }
 
 #[test]
-fn options_that_older_controllers_would_ignore_are_refused_before_any_change() {
-    let fake = drained(DrainPhase::Empty, None);
-    fake.state().feature_level = 2;
-    for (line, code) in [
-        ("host drain host1 --with-data", 4),
-        ("host remove host1 --keep-record", 1),
+fn the_exit_code_tells_why_a_run_was_refused_or_has_paused() {
+    for (code, exit) in [
+        (Code::Maintenance, 4),
+        (Code::Cordoned, 4),
+        (Code::HostNotFound, 3),
     ] {
-        let ended = fake.run(line);
+        let fake = cluster([]);
+        fake.state().maintenance.refusals = vec![ApiError::new(code, "no")];
+        assert_eq!(fake.run(UPDATE).code, Some(exit), "{code:?}");
+    }
+    for (step, code, exit) in [
+        (Ready, Code::Cordoned, 4),
+        (Draining, Code::DeadlineExceeded, 4),
+        (Draining, Code::VmmDied, 4),
+        (Updating, Code::UpdateFailed, 1),
+        (Rebooting, Code::DeadlineExceeded, 7),
+        (Verifying, Code::HostDegraded, 1),
+    ] {
+        let ended = cluster([running(&[step]), failed(running(&[step]), code)]).run(UPDATE);
+        assert_eq!((ended.code, ended.stdout.as_str()), (Some(exit), ""), "{ended:?}");
         assert!(
-            ended.code == Some(code) && ended.stderr.contains("needs feature level 3"),
+            ended.stderr.ends_with(&format!(
+                "[{}]\n",
+                if exit == 7 { "timeout" } else { code.as_str() }
+            )),
             "{ended:?}"
         );
     }
-    assert_eq!(fake.calls("drain_host") + fake.calls("remove_host"), 0);
 }
 
 #[test]
-fn a_restored_host_takes_vms_again() {
-    let fake = drained(DrainPhase::Empty, None);
-    assert_eq!(fake.run("host restore host1 --only db --none").code, Some(2));
-    let ended = fake.run("host restore host1 --only db");
-    assert_eq!(ended.stdout, "host1 takes VMs again\n", "{ended:?}");
-    assert_eq!(fake.calls("restore_host"), 1);
-}
-
-#[test]
-fn balance_migrates_only_with_apply() {
-    let fake = Fake::start();
-    let running = vm("vm1", v1::VmState::Running);
-    fake.state().vms.insert("vm1".into(), (running, Vec::new()));
-    fake.state().migration = vec![migration(v1::MigrationPhase::Done)];
-    fake.state().balance_plan.moves = vec![v1::BalanceMove {
-        vm: "vm1".into(),
-        from: "host1".into(),
-        to: "host2".into(),
-        reason: "host1 is full".into(),
-    }];
-    for (line, migrations) in [("balance", 0), ("balance --apply", 1)] {
+fn a_failure_is_shown_with_its_output_as_text_and_with_the_remedy() {
+    let mut run = failed(running(&[Updating]), Code::UpdateFailed);
+    run.hosts[0].output = "\u{1b}[2Jdpkg\r\nE: no space".into();
+    let fake = cluster([run]);
+    for line in [UPDATE, "maintenance status", "maintenance status 7"] {
         let ended = fake.run(line);
-        assert!(
-            ended.code == Some(0) && ended.stdout.contains("host1 is full"),
-            "{ended:?}"
-        );
-        assert_eq!(fake.calls("migrate_vm"), migrations, "{line}");
+        let said = ended.stdout + &ended.stderr;
+        let output = "output of host1:\n  \u{fffd}[2Jdpkg\n  E: no space\n";
+        for part in ["it broke", output, "`ctl maintenance resume`", "--skip host1"] {
+            assert!(said.contains(part), "{part}: {said}");
+        }
     }
 }
 
 #[test]
-fn a_placement_is_explained_by_each_hosts_score_or_obstacle() {
-    let fake = Fake::start();
-    fake.state().fits = vec![
-        v1::HostFit {
-            host: "host1".into(),
-            obstacle: Some(v1::Reason {
-                code: "no_host_fits".into(),
-                message: "runs db2".into(),
-                details: Vec::new(),
-            }),
-            ..Default::default()
-        },
-        v1::HostFit {
-            host: "host2".into(),
-            memory_free_permille: 875,
-            blocked_network: "lan".into(),
-            best: true,
-            ..Default::default()
-        },
-    ];
-    let shown = fake.run("placement explain db1").stdout;
-    let rows: Vec<&str> = shown.lines().collect();
-    assert!(rows[1].contains("runs db2"), "{shown}");
-    assert!(rows[2].contains("best") && rows[2].contains("87 %"), "{shown}");
-    assert!(rows[2].contains("drops the traffic of network lan"), "{shown}");
+fn a_run_that_ends_early_names_the_hosts_that_stay_cordoned() {
+    for state in [MaintenanceState::Aborted, MaintenanceState::Expired] {
+        let run = running(&[Done, Rebooting, Ready]);
+        let fake = cluster([
+            run.clone(),
+            in_state(run, state, reason(Code::Cancelled, "by ada")),
+        ]);
+        for (line, exit) in [(UPDATE, 6), ("maintenance abort", 0)] {
+            let ended = fake.run(line);
+            assert_eq!(ended.code, Some(exit), "{ended:?}");
+            let said = ended.stdout + &ended.stderr;
+            assert!(said.contains("`ctl host restore host2`"), "{said}");
+            assert_eq!(said.matches("stays cordoned").count(), 1, "{said}");
+        }
+    }
 }
 
 #[test]
-fn the_policy_is_set_and_shown() {
-    let fake = Fake::start();
-    let shown = fake.run("cluster set failures-to-tolerate 2 --enforce").stdout;
-    assert_eq!(
-        shown,
-        "host failures to tolerate: 2 (enforced); balancing: manual\n"
+fn following_outlasts_a_users_pause_and_an_outage() {
+    let paused = in_state(
+        running(&[Ready]),
+        MaintenanceState::Paused,
+        reason(Code::Cancelled, "by ada"),
     );
-    let policy = &fake.run("cluster set balance on -o json").json()["policy"];
-    assert_eq!(policy["balance"], true);
-    assert_eq!(policy["failures_to_tolerate"], 2);
-    assert_eq!(fake.calls("get_cluster"), 0);
+    let fake = cluster([running(&[Ready]), paused]);
+    let mut ctl = spawn(fake.ctl(UPDATE));
+    ctl.await_note("waiting while maintenance run 7 is paused: by ada");
+    fake.state().refuse_all = Some(ApiError::new(Code::NoLeader, "no leader is known"));
+    let polls = fake.calls("watch_maintenance");
+    fake.wait_until("it asks again", |state| {
+        state
+            .calls
+            .iter()
+            .filter(|(call, _)| *call == "watch_maintenance")
+            .count()
+            > polls + 1
+    });
+    fake.state().refuse_all = None;
+    script(&fake, [running(&[Ready]), done(1)]);
+    let ended = ctl.end();
+    assert!(
+        ended.code == Some(0) && ended.stderr.contains("was resumed"),
+        "{ended:?}"
+    );
+}
+
+#[test]
+fn a_signal_leaves_the_run_going() {
+    for signal in [Signal::SIGINT, Signal::SIGTERM] {
+        let fake = cluster([running(&[Ready])]);
+        let mut ctl = spawn(fake.ctl(UPDATE));
+        ctl.await_note("host1 waits");
+        ctl.signal(signal);
+        let ended = ctl.end();
+        assert!(
+            ended.code == Some(130) && ended.stderr.contains("stopped waiting"),
+            "{ended:?}"
+        );
+        assert_eq!(
+            fake.calls("pause_maintenance") + fake.calls("abort_maintenance"),
+            0
+        );
+    }
+}
+
+#[test]
+fn a_dry_run_plans_the_drains_of_the_remaining_hosts() {
+    let fake = cluster([running(&[Done, Ready, UpToDate, Queued])]);
+    let ended = fake.run(&format!("{UPDATE} --dry-run"));
+    let notes = "host2: 0 of 0 VMs can be migrated\nhost4: 0 of 0 VMs can be migrated\n";
+    assert_eq!((&*ended.stderr, &*ended.stdout), (notes, "nothing was changed\n"));
+    let plans = fake.run(&format!("{UPDATE} --dry-run -o json")).json();
+    assert_eq!(plans[1]["moves"], json!([]));
+    assert_eq!(fake.calls("start_maintenance"), 0);
+}
+
+#[test]
+fn the_status_succeeds_without_a_run_unless_one_is_named() {
+    let fake = cluster([]);
+    let ended = fake.run("maintenance status");
+    assert!(
+        ended.code == Some(0) && ended.stdout.contains("no maintenance run"),
+        "{ended:?}"
+    );
+    assert_eq!(fake.run("maintenance status -o json").json(), json!(null));
+    for line in ["maintenance status 7", "maintenance pause"] {
+        assert_eq!(fake.run(line).code, Some(3), "{line}");
+    }
+}
+
+#[test]
+fn each_command_prints_the_run_as_json() {
+    let fake = cluster([running(&[Ready]), done(1)]);
+    for line in ["run --update", "status", "pause", "resume", "abort"] {
+        assert_eq!(
+            fake.run(&format!("maintenance {line} -o json")).json()["number"],
+            7,
+            "{line}"
+        );
+    }
+    assert_eq!(fake.run("maintenance list -o json").json()[0]["number"], 7);
+    assert_eq!(fake.run("maintenance list -q").stdout, "7\n");
+}
+
+#[test]
+fn resume_follows_the_run_unless_it_needs_a_client() {
+    let fake = cluster([running(&[Skipped, Ready]), done(2)]);
+    assert!(
+        fake.run("maintenance resume --no-wait")
+            .stdout
+            .contains("is in progress")
+    );
+    assert!(
+        fake.run("maintenance resume --skip host1")
+            .stdout
+            .contains("run 7 is done")
+    );
+    assert_eq!(fake.state().maintenance.resumptions[1].skip, ["host1"]);
+    fake.state().maintenance.revisions[0].exec = true;
+    let said = fake.run("maintenance resume").stdout;
+    assert!(
+        said.contains("the same `ctl maintenance run --exec` command"),
+        "{said}"
+    );
+}
+
+#[test]
+fn the_schedule_is_set_shown_and_removed() {
+    let fake = cluster([]);
+    let options = "--at 3:00 --days sat..sun --time-zone Europe/Berlin --window 90m --label rack=a --rotate";
+    let text = "schedule: sat,sun at 03:00 in time zone Europe/Berlin, with a window of 90m\n\
+                options: --label rack=a --rotate --timeout 1h\n";
+    assert_eq!(fake.run(&format!("maintenance schedule {options}")).stdout, text);
+    assert_eq!(fake.run("maintenance schedule").stdout, text);
+    assert!(fake.run("maintenance status").stdout.ends_with(text));
+    let removed = fake.run("maintenance schedule --off -o json").json();
+    assert_eq!(removed, json!({"schedule": null}));
+    assert_eq!(fake.calls("set_maintenance_schedule"), 2);
 }

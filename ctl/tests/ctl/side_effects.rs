@@ -5,7 +5,7 @@ use serde_json::{Value, json};
 
 use crate::fake::{Fake, vm};
 use crate::host::drained;
-use crate::maintenance::maintenance_run;
+use crate::maintenance::{running, script};
 use crate::operation::{cluster, operation};
 
 const LINE: &str = "side effect: The forwards are deleted. (forward/nat0/tcp/8443 and 2 more)\n";
@@ -124,9 +124,10 @@ fn drain_prints_its_side_effects_once_and_recalls_them_at_its_end() {
 fn dry_runs_of_drains_show_their_side_effects() {
     let fake = drained(DrainPhase::Empty, None);
     fake.state().drain_plan.side_effects = effects();
+    script(&fake, [running(&[v1::MaintenanceStep::Ready])]);
     for ended in [
         fake.run("host drain host1 --dry-run --on-stuck stop"),
-        maintenance_run(&fake, "--dry-run", "false"),
+        fake.run("maintenance run --dry-run --exec false"),
     ] {
         assert!(
             ended.code == Some(0) && ended.stderr.contains(&format!("expected {LINE}")),

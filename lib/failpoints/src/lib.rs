@@ -10,7 +10,7 @@
 //! `DROVER_SEEDED_BUG=<name>` enables one seeded bug; `cargo xtask test seeded-bugs` expects each to be caught.
 
 /// All seeded bugs.
-pub const SEEDED_BUGS: [&str; 49] = [
+pub const SEEDED_BUGS: [&str; 51] = [
     "no-final-dirty-pass",
     "resume-before-commit",
     "resume-on-lost-reply",
@@ -60,6 +60,8 @@ pub const SEEDED_BUGS: [&str; 49] = [
     "ceph-stays-safe",
     "ceph-flag-forgotten",
     "ceph-permit-kept",
+    "maintenance-ignores-others",
+    "maintenance-exceeds-parallel",
 ];
 
 /// Whether the seeded bug `name` is enabled. Always `false` without the feature `chaos`.

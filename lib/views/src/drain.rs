@@ -77,6 +77,8 @@ pub struct DrainView {
     pub reason: Option<ReasonView>,
     /// VMs that were migrated, were shut down, or cannot be migrated, sorted by name.
     pub vms: Vec<DrainedVmView>,
+    /// In the phase `moving`: why VMs that are not stuck have not begun to migrate, with the remedies.
+    pub waits: Vec<ReasonView>,
     /// Whether the drain also moves the volumes and snapshots in pools that only this host has.
     pub with_data: bool,
     /// Reason why some of these cannot be moved, or the operations that the drain waits for; null if there is no obstacle.
@@ -100,11 +102,13 @@ pub struct DrainView {
 pub struct DrainedVmView {
     /// Name of the VM.
     pub vm: String,
-    /// Name of the host to which the VM was migrated; null if it was not migrated.
+    /// Name of the host to which the VM was migrated, or on which it has started again; null if there is none yet.
     pub to: Option<String>,
     /// Whether the guest was shut down for the drain.
     pub stopped: bool,
-    /// Reason why the VM cannot be migrated; null if there is no obstacle.
+    /// Whether the guest was shut down for the drain, which has ended, and the VM does not run again yet.
+    pub restarting: bool,
+    /// Reason why the VM cannot be migrated, or with `restarting` why it does not run again; null if there is no obstacle.
     pub reason: Option<ReasonView>,
 }
 
@@ -112,7 +116,15 @@ impl DrainedVmView {
     /// One line for people.
     pub fn line(&self) -> String {
         match (&self.to, &self.reason) {
+            (Some(to), _) if self.stopped => format!("{} was shut down, and has moved to {to}", self.vm),
             (Some(to), _) => format!("{} migrated to {to}", self.vm),
+            (None, Some(why)) if self.restarting => {
+                format!(
+                    "{} was shut down, and does not run again: {}",
+                    self.vm,
+                    why.line()
+                )
+            }
             _ if self.stopped => format!("{} was shut down", self.vm),
             (None, Some(why)) => format!("{} cannot be migrated: {}", self.vm, why.line()),
             (None, None) => format!("{} is waiting for its migration", self.vm),
@@ -124,8 +136,9 @@ impl From<v1::DrainedVm> for DrainedVmView {
     fn from(vm: v1::DrainedVm) -> Self {
         Self {
             vm: vm.vm,
+            restarting: vm.was_stopped && vm.to.is_empty(),
             to: some(vm.to),
-            stopped: vm.stopped,
+            stopped: vm.stopped || vm.was_stopped,
             reason: ReasonView::from_proto(vm.reason),
         }
     }
@@ -141,6 +154,7 @@ impl From<v1::Drain> for DrainView {
             requested_by: drain.requested_by,
             reason: ReasonView::from_proto(drain.reason),
             vms: drain.vms.into_iter().map(DrainedVmView::from).collect(),
+            waits: ReasonView::list(drain.waits),
             with_data: drain.with_data,
             data_obstacle: ReasonView::from_proto(drain.data_obstacle.and_then(|noted| noted.reason)),
             remaining_data: some(drain.remaining_data),

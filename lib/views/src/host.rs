@@ -9,6 +9,7 @@ use crate::ceph::HostCephView;
 use crate::drain::{CordonView, DrainView};
 use crate::enums::view_enum;
 use crate::link::lost_link_name;
+use crate::maintenance::HostUpdatesView;
 use crate::reason::ReasonView;
 use crate::upgrade::VmmView;
 use crate::volume::PoolView;
@@ -125,6 +126,8 @@ pub struct HostView {
     pub cordon: Option<CordonView>,
     /// Latest drain of the host; null if there was none, or the host is back in service.
     pub drain: Option<DrainView>,
+    /// Updates that the host needs; null if it has not checked since its boot, or cannot install any.
+    pub updates: Option<HostUpdatesView>,
     /// Time at which the host registered, in Unix milliseconds.
     pub registered_ms: u64,
     /// Time of the last change of the host's state or configuration, in Unix milliseconds.
@@ -274,6 +277,7 @@ impl From<v1::Host> for HostView {
             quarantined_ms: some(host.quarantined_ms),
             cordon: host.cordon.map(CordonView::from),
             drain: host.drain.map(DrainView::from),
+            updates: host.updates.map(HostUpdatesView::from),
             registered_ms: host.registered_ms,
             changed_ms: host.changed_ms,
         }

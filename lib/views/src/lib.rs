@@ -25,6 +25,7 @@ mod image;
 mod io_limits;
 mod link;
 mod load;
+mod maintenance;
 mod migration;
 mod migration_policy;
 mod moved_disk;
@@ -100,6 +101,10 @@ pub use image::{ImageChangeView, ImageOnHostView, ImageView};
 pub use io_limits::IoLimitsView;
 pub use link::lost_link_name;
 pub use load::{HostLoadView, LoadHistoryView, LoadMinuteView, LoadView, VmLoadView};
+pub use maintenance::{
+    HostUpdatesView, MaintenanceHostView, MaintenanceOptionsView, MaintenanceRunView,
+    MaintenanceScheduleView, MaintenanceState, MaintenanceStep, ScheduledMaintenanceView,
+};
 pub use migration::{
     BlackoutView, CommitPartsView, DiskReceiptView, EncodingView, MigrationPhase, MigrationView,
     PostCopyView, ProgressView, ReceiptView, StreamView,

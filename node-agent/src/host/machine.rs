@@ -18,6 +18,8 @@ use crate::network::Networks;
 use crate::storage::Storage;
 use crate::storage::linux::LinuxStorage;
 use crate::storage::pools::PoolMonitor;
+use crate::updates::Updater;
+use crate::updates::linux::{DPKG_STATUS, LinuxUpdater};
 use crate::vmm::processes::Processes;
 use crate::vmm::processes::linux::LinuxProcesses;
 use crate::vmm::sandbox::{self, SandboxMode};
@@ -38,6 +40,8 @@ pub struct Machine {
     pub inspector: Arc<dyn Inspector>,
     /// CPU and memory counters; without them the agent reports no load.
     pub meter: Option<Meter>,
+    /// Access to the update service; without it, the agent reports no updates, and every order fails.
+    pub updater: Option<Arc<dyn Updater>>,
 }
 
 /// The properties of a machine that do not change while an agent runs.
@@ -79,6 +83,10 @@ impl Machine {
             needs_landlock: config.sandbox == SandboxMode::Required,
         };
         let pools = PoolMonitor::start(&config.cluster_id, &config.pools);
+        let updater: Option<Arc<dyn Updater>> = match config.update_socket.clone() {
+            Some(socket) => Some(Arc::new(LinuxUpdater::start(socket, DPKG_STATUS.into()).await)),
+            None => None,
+        };
         Ok(Self {
             hardware,
             processes: Arc::new(LinuxProcesses::start(config, user)),
@@ -87,6 +95,7 @@ impl Machine {
             networks: Networks::new(config).await,
             inspector: Arc::new(LinuxInspector::new(config, kvm_caps)),
             meter: Some(Meter { proc: "/proc".into() }),
+            updater,
         })
     }
 }

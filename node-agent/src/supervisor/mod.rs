@@ -35,6 +35,7 @@ use crate::reconcile::observed::{HotplugStatus, Observed, ObservedVmm, ProcessSt
 use crate::reconcile::reconcile;
 use crate::storage::configure_ceph;
 use crate::supervisor::events::{Effect, Event, VmmEvent};
+use crate::updates::{Situation, Vmms};
 use crate::vmm::handle::VmmHandle;
 use crate::vmm::id::VmmId;
 use crate::vmm::processes::Exit;
@@ -347,6 +348,7 @@ impl Supervisor {
         let received_ns = *received_ns;
         let observed = self.observed();
         (self.context.storage).keep_files_for(observed.confirmed.then_some(desired));
+        self.publish_update_order(desired, received_ns, observed.confirmed);
         for action in reconcile(desired, &observed) {
             match action {
                 // One heartbeat after the desired state arrived is enough. If the revision differs, the watch fetches the new
@@ -368,6 +370,24 @@ impl Supervisor {
                 action => self.start_action(action),
             }
         }
+    }
+
+    /// Passes an update order on once a heartbeat has confirmed it, because a lagging controller may send a withdrawn one.
+    /// A withdrawal needs no confirmation.
+    fn publish_update_order(&self, desired: &HostDesired, received_ns: u64, is_confirmed: bool) {
+        let context = &self.context;
+        let is_published = context.update_situation.borrow().order == desired.update_order;
+        let order = (desired.update_order.clone()).filter(|_| is_confirmed || is_published);
+        if order != desired.update_order && context.grants.borrow().sent_ns < received_ns {
+            context.heartbeat_now.notify_one();
+        }
+        let vmms = match self.vmms.values().any(|record| record.exit.is_none()) {
+            false => Vmms::None,
+            true if desired.vms.is_empty() => Vmms::Ending,
+            true => Vmms::Running,
+        };
+        let situation = Situation { order, vmms };
+        (context.update_situation).send_if_modified(|known| std::mem::replace(known, situation) != *known);
     }
 
     fn forget(&mut self, id: &VmmId) {

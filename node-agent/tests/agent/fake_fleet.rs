@@ -33,7 +33,7 @@ pub struct Script {
     pub terms: LeaseTerms,
     /// The keeper's lease terms in heartbeat responses.
     pub keeper_terms: Option<KeeperTerms>,
-    /// The feature level in the answer to a registration.
+    /// The feature level in the answers to registrations and heartbeats.
     pub feature_level: u32,
     /// Overrides the default settings in registration responses.
     pub settings: Option<Settings>,
@@ -86,6 +86,7 @@ pub enum Call {
     Snapshot(ReportSnapshotRequest),
     Begin(BeginRestoreRequest),
     Job(ReportJobRequest),
+    Updates(ReportUpdatesRequest),
 }
 
 /// The fake controller's state, shared by its server and the test.
@@ -312,6 +313,7 @@ impl Fleet for FakeFleet {
             lease_ms: script.lease_ms.unwrap_or(LEASE_MS),
             grants,
             revision,
+            feature_level: script.feature_level,
             leader: script.leader,
             terms: script.keeper_terms,
             controllers: script.second_ips.iter().map(|one| one.addr.clone()).collect(),
@@ -399,6 +401,14 @@ impl Fleet for FakeFleet {
         self.note(Call::Job(request.into_inner()))?;
         let current = !self.script.borrow().rejects_jobs;
         Ok(Response::new(ReportJobResponse { current }))
+    }
+
+    async fn report_updates(
+        &self,
+        request: Request<ReportUpdatesRequest>,
+    ) -> Result<Response<ReportUpdatesResponse>, Status> {
+        self.note(Call::Updates(request.into_inner()))?;
+        Ok(Response::new(ReportUpdatesResponse {}))
     }
 
     async fn report_snapshot(

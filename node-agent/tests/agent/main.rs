@@ -8,6 +8,7 @@
     reason = "a test's helpers fail as the test does"
 )]
 
+mod apt_tests;
 mod backup_tests;
 mod boot_tests;
 mod ceph_tests;
@@ -29,6 +30,9 @@ mod start_tests;
 mod systemd_tests;
 mod transfer_tests;
 mod two_link_tests;
+mod update_service;
+mod update_service_tests;
+mod update_tests;
 mod vm_tests;
 mod volume_tests;
 mod world;
@@ -178,6 +182,29 @@ tests! {
     migration_tests::a_source_that_ignores_the_commit_is_killed,
     migration_tests::migrated_vm_is_not_booted_after_vmm_and_agent_crash,
     migration_tests::source_or_target_failure_requests_a_migration_abort,
+    update_tests::updates_are_reported_from_their_feature_level_and_after_each_registration,
+    update_tests::order_cancels_a_hung_check,
+    update_tests::installation_survives_an_agent_restart_and_runs_once,
+    update_tests::result_is_repeated_until_a_controller_answers,
+    update_tests::order_runs_again_after_a_crash_of_the_service,
+    update_tests::reboot_is_dropped_if_withdrawn_and_its_success_is_not_reported,
+    update_tests::unconfirmed_or_stored_order_is_not_carried_out,
+    update_tests::agent_with_a_vm_refuses_to_reboot,
+    update_tests::order_without_a_service_fails_with_a_remedy,
+    update_service_tests::invalid_requests_run_nothing,
+    update_service_tests::repeated_order_gets_the_stored_end_of_its_output,
+    update_service_tests::order_fails_if_its_result_cannot_be_stored,
+    update_service_tests::installation_survives_sigterm,
+    update_service_tests::reboot_runs_once_and_only_in_its_boot_without_vms,
+    update_service_tests::custom_program_runs_only_if_others_cannot_change_it,
+    update_service_tests::ceph_needs_a_restart_once_its_program_is_replaced,
+    update_service_tests::change_of_the_status_file_is_noticed_once,
+    apt_tests::install_does_what_check_has_counted,
+    apt_tests::drover_is_upgraded_on_a_controller_only_after_a_backup,
+    apt_tests::missing_mirror_and_another_release_are_failures,
+    apt_tests::failed_postinst_stays_pending_and_is_finished_later,
+    apt_tests::only_install_waits_for_the_lock_of_dpkg,
+    apt_tests::reboot_is_needed_for_a_newer_kernel_of_the_same_flavour_or_on_request,
 }
 
 fn main() -> ExitCode {

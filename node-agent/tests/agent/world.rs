@@ -90,6 +90,7 @@ impl World {
             pools: [("default".to_owned(), pool)].into(),
             sandbox: SandboxMode::Off,
             vmm_user: None,
+            update_socket: None,
         };
         Self {
             dir,

@@ -2,7 +2,7 @@
 
 use std::path::{Path, PathBuf};
 
-use super::PROGRAMS;
+use super::{PROGRAMS, UPDATE_PROGRAM};
 use crate::Outcome;
 use crate::setup::debian_mirror;
 use crate::tool::{ask, command, show};
@@ -25,8 +25,11 @@ pub fn run(out: &Path, packages: &[PathBuf]) -> Outcome<()> {
     let script = format!(
         "apt-get install -y --no-install-recommends /tmp/drover-*.deb; \
          for program in {programs}; do $program --version; done; \
+         systemd-analyze verify --man=no drover-update.socket drover-update@1.service; \
+         /{UPDATE_PROGRAM} check | grep -x drover_packages=0; \
          apt-get install -y --reinstall /tmp/drover-*.deb; \
          apt-get purge -y drover-agent drover-backup drover-controller drover-ctl; \
+         test ! -e /{UPDATE_PROGRAM}; test ! -e /var/lib/drover-update; \
          for program in {programs}; do test ! -e /usr/bin/$program; done"
     );
     // Without a mirror, mmdebstrap takes its default.

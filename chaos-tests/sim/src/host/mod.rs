@@ -126,6 +126,7 @@ impl Host {
             },
             sandbox: SandboxMode::Off,
             vmm_user: None,
+            update_socket: None,
             witness_port: None,
         };
         Self {
@@ -318,6 +319,7 @@ async fn start(
     };
     let machine = Machine {
         meter: None,
+        updater: None,
         hardware: Hardware {
             capacity: HostCapacity {
                 cpus: CPUS,

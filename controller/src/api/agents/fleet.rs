@@ -18,7 +18,8 @@ use drover_proto::v1::{
     Lineage, Migration, MigrationPhase, RegisterHostRequest, RegisterHostResponse, ReleaseControllerRequest,
     ReleaseControllerResponse, RenewCertificateRequest, RenewCertificateResponse, ReportJobRequest,
     ReportJobResponse, ReportMigrationRequest, ReportMigrationResponse, ReportSnapshotRequest,
-    ReportSnapshotResponse, ReportVmRequest, ReportVmResponse, VmState, WatchDesiredRequest,
+    ReportSnapshotResponse, ReportUpdatesRequest, ReportUpdatesResponse, ReportVmRequest, ReportVmResponse,
+    VmState, WatchDesiredRequest,
 };
 use drover_proto::{ApiError, Code};
 use drover_state::levels::GUEST_CRASHES;
@@ -32,6 +33,7 @@ use super::leave::{leave_host, release_controller};
 use super::lineage::check_call;
 use super::registration::register_host;
 use super::sanitize;
+use super::updates::report_updates;
 use super::watch::watch_desired;
 use crate::api::auth::caller::{Caller, Service};
 use crate::api::calls::on_leader::Call;
@@ -126,6 +128,11 @@ impl Fleet for Api {
 
     async fn report_job(&self, request: Request<ReportJobRequest>) -> Answer<ReportJobResponse> {
         self.agent_call(paths::REPORT_JOB, request, Duration::ZERO, report_job)
+            .await
+    }
+
+    async fn report_updates(&self, request: Request<ReportUpdatesRequest>) -> Answer<ReportUpdatesResponse> {
+        self.agent_call(paths::REPORT_UPDATES, request, Duration::ZERO, report_updates)
             .await
     }
 

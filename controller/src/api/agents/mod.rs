@@ -6,6 +6,7 @@
 //! | `registration` | registers hosts |
 //! | `watch` | the long poll for the desired state |
 //! | `jobs` | reports about jobs |
+//! | `updates` | reports about updates of the operating system |
 //! | `leave` | hosts that are shutting down |
 //! | `pacing` | bounds the work for many agents |
 //! | `lineage` | refuses agents of another or a later cluster |
@@ -20,4 +21,5 @@ pub(super) mod lineage;
 pub(super) mod pacing;
 pub(super) mod registration;
 pub(super) mod sanitize;
+mod updates;
 mod watch;

@@ -17,7 +17,8 @@ use crate::api::Shared;
 use crate::api::auth::access::Reader;
 use crate::api::calls::actions::{Asked, to_the_end};
 use crate::api::calls::on_leader::Call;
-use crate::backup_schedule::{next_run_ms, time_zone};
+use crate::backup_schedule::next_run_ms;
+use crate::calendar::time_zone;
 
 fn with_usage(api: &Shared, mut store: BackupStore) -> BackupStore {
     store.usage = api.consensus.read(|state| state.backup_usage(&store.name));
@@ -156,6 +157,7 @@ pub(crate) async fn set_policy(
     mut request: SetBackupPolicyRequest,
 ) -> Result<BackupPolicy, ApiError> {
     time_zone(
+        "policy.time_zone",
         request
             .policy
             .as_ref()

@@ -24,7 +24,7 @@ use crate::api::backups::stores::STORE_TIME;
 use crate::api::ceph;
 use crate::api::cluster::{
     admission, authority, backup, bmc, controllers, events, firewall, host_checks, hosts, key_exports, load,
-    networks, notify_targets, problems, revocations, silences, tcp_measurement,
+    maintenance, networks, notify_targets, problems, revocations, silences, tcp_measurement,
 };
 use crate::api::guests::{connect, console, forecast, guest_agent, migrations, screen, snapshots, vms};
 use crate::api::operations;
@@ -83,6 +83,13 @@ handlers! {
     RemoveHost => slow(ceph::REMOVAL_WAIT).call(ceph::remove_host);
     PlanBalance => read(hosts::plan_balance);
     SetHostBmc => slow(bmc::PROBE_TIMEOUT).call(bmc::set);
+
+    // Maintenance runs.
+    StartMaintenance => requiring(maintenance::level).call(maintenance::start);
+    PlanMaintenance => requiring(maintenance::level).call(maintenance::plan);
+    ListMaintenance => read(maintenance::list);
+    WatchMaintenance => call(maintenance::watch);
+    SetMaintenanceSchedule => requiring(maintenance::level).call(maintenance::set_schedule);
 
     // Measured load.
     ListVmLoads => read_by(load::list_vms);

@@ -10,8 +10,8 @@ use drover_proto::rpc::Rpc;
 use drover_proto::v1::command::Kind;
 use drover_proto::v1::{
     BackupPolicy, BackupStore, CephDaemon, CephPool, Cluster, CommandResponse, DeletedSilences,
-    FirewallPolicy, Host, Migration, Network, NotifyTargetStatus, OperationRecord, Publication, Quota,
-    Silence, Snapshot, Token, TrashChange, User, Vm, Volume,
+    FirewallPolicy, Host, MaintenanceRun, MaintenanceScheduleChange, Migration, Network, NotifyTargetStatus,
+    OperationRecord, Publication, Quota, Silence, Snapshot, Token, TrashChange, User, Vm, Volume,
 };
 use drover_proto::{ApiError, Code};
 use drover_state::State;
@@ -59,7 +59,8 @@ changed_objects! {
     CephPool ceph_pool, Network network, Quota quota, Token token, User user, TrashChange trash_change,
     BackupPolicy backup_policy, BackupStore backup_store, CephDaemon ceph_daemon, Publication publication,
     NotifyTargetStatus notify_target, Silence silence, DeletedSilences deleted_silences;
-    Host host, Snapshot snapshot, Vm vm, Volume volume,
+    Host host, MaintenanceRun maintenance_run, MaintenanceScheduleChange maintenance_schedule_change,
+    Snapshot snapshot, Vm vm, Volume volume,
 }
 
 impl Changed for Migration {

@@ -116,8 +116,8 @@ pub(crate) fn cluster(api: &Shared, with_spare: bool) -> Cluster {
     }
 }
 
-/// Returns the host with its VMs' resource usage and the last reported status of its pools and keeper.
-pub(crate) fn with_usage(api: &Shared, host: &Host, used: Usage) -> Host {
+/// Returns the host with its VMs' resource usage, what holds its drain up, and the last reported status of its pools and keeper.
+pub(crate) fn with_usage(api: &Shared, state: &State, host: &Host, used: Usage) -> Host {
     Host {
         used_memory_mib: used.memory_mib,
         used_vcpus: used.vcpus,
@@ -125,6 +125,7 @@ pub(crate) fn with_usage(api: &Shared, host: &Host, used: Usage) -> Host {
         pools: api.memory.leases.pools(name_of(host)),
         witness_problem: Gap::of(host, &api.memory).map_or("", Gap::message).to_owned(),
         stray_runs: Vec::new(),
+        drain: drover_state::shown_drain(state, host),
         ..host.clone()
     }
 }

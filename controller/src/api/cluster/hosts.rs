@@ -16,7 +16,9 @@ use crate::api::ceph::drain_obstacle;
 pub(crate) fn list(api: &Shared, _: &ListHostsRequest) -> Result<ListHostsResponse, ApiError> {
     let hosts = api.consensus.read(|state| {
         let hosts = state.hosts_with_usage().into_iter();
-        hosts.map(|(host, used)| with_usage(api, host, used)).collect()
+        hosts
+            .map(|(host, used)| with_usage(api, state, host, used))
+            .collect()
     });
     Ok(ListHostsResponse { hosts })
 }
@@ -25,7 +27,7 @@ pub(crate) fn get(api: &Shared, request: &GetHostRequest) -> Result<Host, ApiErr
     let name = request.name.as_str();
     let host = api.consensus.read(|state| {
         let used = state.usage(name);
-        state.host(name).map(|host| with_usage(api, host, used))
+        state.host(name).map(|host| with_usage(api, state, host, used))
     });
     let missing = "no host of this name is registered";
     host.ok_or_else(|| not_found(Code::HostNotFound, "name", name, missing))

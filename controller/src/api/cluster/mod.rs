@@ -12,6 +12,7 @@
 //! | `firewall` | firewall policies |
 //! | `admission` | checks requests against the cluster's policy |
 //! | `hosts` | hosts, and plans to drain and balance them |
+//! | `maintenance` | maintenance runs and their schedule |
 //! | `host_checks` | checks a host |
 //! | `tcp_measurement` | measures a TCP stream between two hosts |
 //! | `load` | measured load of VMs and hosts |
@@ -29,6 +30,7 @@ pub(super) mod host_checks;
 pub(super) mod hosts;
 pub(super) mod key_exports;
 pub(super) mod load;
+pub(super) mod maintenance;
 pub(crate) mod networks;
 pub(super) mod notify_targets;
 pub(super) mod problem_task;

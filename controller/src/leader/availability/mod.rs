@@ -18,6 +18,8 @@ mod machines;
 mod quorums;
 mod unreachable;
 
+use std::collections::BTreeSet;
+
 use drover_proto::v1::{
     Availability, AvailabilityWarning, Host, HostCheck, HostState, Member, WitnessHealth, WitnessRef,
 };
@@ -122,6 +124,19 @@ pub(crate) fn has_vital_machine(state: &State, voters: &[Peer]) -> bool {
 /// The name of the machine on which the daemon `name` listens at `addr`. It is the name of that machine's host, if it has one.
 pub(crate) fn machine_of(state: &State, members: &[Member], name: &str, addr: Option<&String>) -> String {
     Machines::new(state, members).of(name, addr).to_owned()
+}
+
+/// The hosts on whose machines a controller runs, and the controllers whose machines have no host. Both are sorted.
+pub(crate) fn controller_machines(state: &State, members: &[Member]) -> (Vec<String>, Vec<String>) {
+    let machines = Machines::new(state, members);
+    let (mut hosts, mut others) = (BTreeSet::new(), BTreeSet::new());
+    for member in members {
+        match machines.of(&member.name, Some(&member.addr)) {
+            host if state.host(host).is_some() => hosts.insert(host.to_owned()),
+            _ => others.insert(member.name.clone()),
+        };
+    }
+    (Vec::from_iter(hosts), Vec::from_iter(others))
 }
 
 fn health(status: WitnessStatus) -> WitnessHealth {

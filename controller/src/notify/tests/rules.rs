@@ -500,3 +500,15 @@ fn a_step_of_the_clock_neither_repeats_nor_blocks_messages() {
         assert_eq!(world.after(2 * HOUR), ["Continues host/host1, Continues vm/db"]);
     }
 }
+
+#[test]
+fn the_result_of_a_maintenance_run_is_sent_once() {
+    let mut world = World::new();
+    let result = (
+        "cluster/c0ffee".to_owned(),
+        "maintenance run 1 is done".to_owned(),
+    );
+    world.add_events("maintenance.ended", [result]);
+    assert_eq!(world.after(30), ["Happened cluster"]);
+    assert_eq!(world.after(25 * HOUR), NOTHING);
+}

@@ -14,6 +14,7 @@ mod cluster;
 mod events;
 mod hosts;
 mod ids;
+mod maintenance;
 mod migrations;
 mod networks;
 mod notifications;
@@ -193,8 +194,8 @@ pub fn known_answer(state: &State, command: &Command) -> Result<Option<CommandRe
 }
 
 /// Identifies a request by caller and content. Leaves out the time, the request id and what the leader adds: the phase
-/// of a cancelled migration, the forecast, the host of an upgrade, ids of controllers, found data and backups, and the
-/// result of a noted action.
+/// of a cancelled migration, the forecast, the host of an upgrade, ids and machines of controllers, found data and backups,
+/// and the result of a noted action.
 fn digest_of(command: &Command) -> u64 {
     let mut body = Command {
         caller: command.caller.clone(),
@@ -223,6 +224,13 @@ fn digest_of(command: &Command) -> u64 {
         note.hosts.clear();
     }
     match body.kind.as_mut() {
+        Some(Kind::StartMaintenance(start)) => {
+            (
+                start.controller_hosts,
+                start.unpatched_controllers,
+                start.gone_client,
+            ) = Default::default();
+        }
         Some(Kind::DeleteVmBackup(delete)) => (delete.backup, delete.remaining) = (None, None),
         Some(Kind::VerifyVmBackups(verify)) => (verify.uuid, verify.store) = Default::default(),
         Some(Kind::PruneVmBackups(prune)) => (prune.uuid, prune.store) = Default::default(),

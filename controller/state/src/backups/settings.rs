@@ -388,20 +388,25 @@ fn check_schedule(policy: &mut BackupPolicy) -> Result<(), ApiError> {
         );
         return Err(invalid("policy.times", message));
     }
-    if let Some(day) = policy.days.iter().find(|day| !WEEKDAYS.contains(&day.as_str())) {
-        let message = format!(
-            "invalid day {} in policy.days: expected one of {}",
-            quoted(day),
-            WEEKDAYS.join(", ")
-        );
-        return Err(invalid("policy.days", message));
-    }
-    let days = WEEKDAYS.into_iter().map(str::to_owned);
-    policy.days = days.filter(|day| policy.days.contains(day)).collect();
+    policy.days = checked_days("policy.days", &policy.days)?;
     if policy.time_zone.is_empty() {
         "UTC".clone_into(&mut policy.time_zone);
     }
     fields::text("policy.time_zone", &policy.time_zone)
+}
+
+/// The days of the week in their order, each once.
+pub(crate) fn checked_days(field: &str, days: &[String]) -> Result<Vec<String>, ApiError> {
+    if let Some(day) = days.iter().find(|day| !WEEKDAYS.contains(&day.as_str())) {
+        let message = format!(
+            "invalid day {} in {field}: expected one of {}",
+            quoted(day),
+            WEEKDAYS.join(", ")
+        );
+        return Err(invalid(field, message));
+    }
+    let all = WEEKDAYS.into_iter().map(str::to_owned);
+    Ok(all.filter(|day| days.contains(day)).collect())
 }
 
 pub(crate) fn check_freeze(field: &str, freeze: i32) -> Result<(), ApiError> {

@@ -44,7 +44,11 @@ pub(crate) fn without_peers(state: &State, host: &str) -> HostDesired {
                 started_by_migration: arrival_migration(vm).to_owned(),
                 volumes: volumes_of(state, vm),
                 networks: networks_of(state, vm),
-                shutdown: vm.shutdown,
+                shutdown: if vm.shutdown > vm.handed_over_shutdown {
+                    vm.shutdown
+                } else {
+                    0
+                },
                 nmi: vm.nmi,
                 generation: crate::vms::uuid::generation_of(state, vm),
                 unresponsive: is_unresponsive(vm),
@@ -123,6 +127,7 @@ pub(crate) fn without_peers(state: &State, host: &str) -> HostDesired {
         ceph_pools_with_layout,
         ceph: state.ceph_client(),
         runs_ceph: state.is_gated_by_ceph(host),
+        update_order: state.update_order(host).cloned(),
         jobs: jobs::jobs_of(state, host),
         offers: jobs::offers_of(state, host),
         gateways: state.gateways_on(host),

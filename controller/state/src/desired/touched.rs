@@ -29,6 +29,8 @@ pub enum Topic {
     Shutdowns,
     /// A change that may affect a host's drain.
     Drains,
+    /// A change of a maintenance run or of the schedule, or one that an unfinished run may be waiting for.
+    Maintenance,
     /// A change of any stored operation.
     Operations,
     /// A change of a backup store, policy, record or task, or of the labels by which policies select VMs.
@@ -99,6 +101,16 @@ pub(crate) fn touched(before: &State, after: &mut State) -> BTreeSet<Topic> {
         after.forget_groups();
     }
     let mut topics = tasks(before, after, &changes);
+    if has_new_maintenance(before, after) || after.unfinished_maintenance().is_some() {
+        let runs = [before, &*after].map(State::unfinished_maintenance);
+        let entries = runs.into_iter().flatten().flat_map(|run| &run.hosts);
+        let ordered = entries
+            .filter(|entry| entry.order.is_some())
+            .map(|entry| &entry.host);
+        let changed = ordered.filter(|host| before.update_order(host) != after.update_order(host));
+        topics.extend(changed.cloned().map(Topic::Host));
+        topics.insert(Topic::Maintenance);
+    }
     if has_new_cluster_addresses(before, after, &changes) {
         let gateways = after
             .networks
@@ -114,6 +126,21 @@ pub(crate) fn touched(before: &State, after: &mut State) -> BTreeSet<Topic> {
         .follow(&changes, other);
     }
     topics
+}
+
+fn has_new_maintenance(before: &State, after: &State) -> bool {
+    let [old, new] = [before, after].map(|state| {
+        state
+            .maintenance
+            .runs
+            .last()
+            .map(|run| (run.number, run.revision))
+    });
+    old != new
+        || !before
+            .maintenance
+            .schedule
+            .is_shared_with(&after.maintenance.schedule)
 }
 
 fn has_new_ceph(before: &State, after: &State) -> bool {

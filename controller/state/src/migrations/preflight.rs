@@ -21,7 +21,7 @@ use crate::reasons::obstacle_of;
 use crate::requests::validate;
 use crate::scheduling::placement;
 use crate::state::{State, host_of, occupies, spec_of};
-use crate::vms::checks::wrong_vm_state;
+use crate::vms::checks::{stays_running, wrong_vm_state};
 use crate::vms::purpose::Purpose;
 
 /// The only check whose failure is not fatal: without post-copy support the migration uses only pre-copy.
@@ -201,7 +201,7 @@ pub fn post_copy_obstacle(host: &Host) -> Option<&str> {
 
 fn check_running(state: &State, vm: &Vm, plan: &PlanMigration) -> Result<String, ApiError> {
     let name = &plan.vm;
-    if vm.state() == VmState::Running && vm.desired_running && !vm.deleting {
+    if vm.state() == VmState::Running && stays_running(state, vm) && !vm.deleting {
         (state.check_not_unreachable(host_of(vm))).map_err(|fault| fault.field("vm"))?;
         return Ok(format!("{name} is running on {}", host_of(vm)));
     }

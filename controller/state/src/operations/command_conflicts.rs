@@ -90,7 +90,7 @@ fn needs<'a>(state: &'a State, command: &'a K) -> Vec<Need<'a>> {
         K::RemoveHost(of) if !of.abandon_data && !of.keep_record => vec![Host(&of.name)],
         K::EndDrain(of) if of.reason.is_none() => vec![DrainedHost(&of.host)],
         K::FailOverVm(of) if !of.host.is_empty() => vec![ClusterOn],
-        K::PlaceVm(_) | K::DrainHost(_) => vec![ClusterOn],
+        K::PlaceVm(_) | K::DrainHost(_) | K::StartMaintenance(_) | K::AdvanceMaintenance(_) => vec![ClusterOn],
         // These commands are always allowed. An operation that they interrupt ends with a reason.
         K::StopVm(_) | K::ShutdownVm(_) | K::DeleteVm(_) | K::RemoveHost(_) | K::FenceHost(_) | K::ConfirmHostOff(_)
         | K::AbortDrain(_) | K::AbortMigration(_) | K::CancelVolumeMove(_) | K::CancelOperation(_)
@@ -114,6 +114,8 @@ fn needs<'a>(state: &'a State, command: &'a K) -> Vec<Need<'a>> {
         | K::CreateNetwork(_) | K::AddBackupStore(_) | K::SetBackupPolicy(_) | K::DeleteBackupPolicy(_)
         | K::CreateFirewallPolicy(_) | K::SetFirewallPolicy(_) | K::DeleteFirewallPolicy(_) | K::RemovePortForward(_)
         | K::SetHostBridges(_) | K::SetVolumeBackup(_) | K::JoinCeph(_) | K::RemoveCephDisk(_)
+        | K::PauseMaintenance(_) | K::ResumeMaintenance(_) | K::AbortMaintenance(_) | K::SetMaintenanceSchedule(_)
+        | K::ReportMaintenanceCommand(_)
         // Reports of hosts and steps of the leader, which advance the operations.
         | K::InitCluster(_) | K::RegisterHost(_) | K::UpdateHost(_) | K::HostDown(_) | K::HostUp(_)
         | K::NoteUnreachable(_) | K::RaiseFeatureLevel(_) | K::Batch(_) | K::NoteDrain(_) | K::NoteDataObstacle(_)
@@ -129,7 +131,7 @@ fn needs<'a>(state: &'a State, command: &'a K) -> Vec<Need<'a>> {
         | K::AdvanceBackupPolicy(_) | K::ScheduleBackup(_) | K::StartBackupTask(_) | K::ReportBackupJob(_)
         | K::EndBackupTask(_) | K::EndDrain(_) | K::FailOverVm(_) | K::ExpireRuns(_) | K::NoteBackupStore(_)
         | K::AnnounceBackupProblems(_) | K::NoteCeph(_) | K::AdvanceCephGate(_) | K::RecordNotice(_)
-        | K::RecordDelivery(_)
+        | K::RecordDelivery(_) | K::ReportUpdates(_)
         => Vec::new(),
     }
 }

@@ -17,6 +17,15 @@ pub fn action_and_subject(kind: &Kind) -> (&'static str, String) {
         Kind::ForgetController(_) => ("RemoveController", kind.subject()),
         Kind::UpdateHost(_) => ("RegisterHost", kind.subject()),
         Kind::DrainHost(of) if of.ignore_ceph => ("DrainHostIgnoringCeph", kind.subject()),
+        Kind::StartMaintenance(of)
+            if of
+                .asked
+                .iter()
+                .flat_map(|asked| &asked.options)
+                .any(|of| of.ignore_ceph) =>
+        {
+            ("StartMaintenanceIgnoringCeph", kind.subject())
+        }
         Kind::RemoveHost(of) if of.ignore_ceph => ("RemoveHostIgnoringCeph", kind.subject()),
         // The subject of a clone request is the new VM, not the source.
         Kind::RestoreVm(of) if !of.clone.is_empty() => (kind.name(), format!("vm/{}", of.clone)),

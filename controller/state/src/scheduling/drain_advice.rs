@@ -1,4 +1,4 @@
-//! Advice for administrators when a VM's migration limits keep it from leaving a drained host.
+//! Advice for administrators when failed targets or a VM's migration limits keep it from leaving a drained host.
 //!
 //! A team may give its VMs any migration policy, and a drain obeys it. So the drain's reasons name the settings that are
 //! stricter than the cluster's, and the command that removes them.
@@ -6,6 +6,7 @@
 use drover_proto::v1::{MigrationNeed, Reason, Vm};
 use drover_proto::{Code, convergence_advice, text};
 
+use crate::fields::listed;
 use crate::migrations::migration_policy::{automatic_plan, effective_policy};
 use crate::state::{State, is_committed};
 
@@ -18,6 +19,15 @@ pub(super) fn after_aborts(state: &State, vm: &Vm, mut why: Reason) -> Reason {
         why = text![&why, "; ", advice].into_reason(&why.code);
     }
     why
+}
+
+/// Extends `why`, the reason for the last abort, with the `hosts` that have been tried.
+pub(super) fn after_refusals(hosts: &[String], why: &Reason) -> Reason {
+    let tried = format!(
+        "its migration has failed with every suitable host ({}), last with: ",
+        listed(hosts)
+    );
+    text![tried, why, "; check these hosts with `ctl host check`"].into_reason(&why.code)
 }
 
 /// Suggested commands to migrate the VM with the cluster's policy. `None` unless the VM's policy is stricter.

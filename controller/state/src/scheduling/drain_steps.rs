@@ -3,8 +3,6 @@
 //! A few VMs migrate at a time: a single one would leave the network idle during its preparation, and too many would
 //! slow each other down: see [`migrations_at_once`]. Data moves only while no VM does; `drain_data` decides where.
 
-use std::collections::BTreeMap;
-
 use drover_proto::text::Text;
 use drover_proto::v1::command::Kind;
 use drover_proto::v1::{
@@ -22,15 +20,18 @@ use crate::migrations::preflight::preflight;
 use crate::scheduling::cordons::is_rebooting;
 use crate::scheduling::drain::{leave_order, migrations_at_once};
 use crate::scheduling::drain_advice;
+use crate::scheduling::drain_attempts::{Attempts, may_be_targets_fault};
 use crate::scheduling::drain_data::{DataDrain, Outlook};
 use crate::scheduling::drain_end::{check_ceph_agrees, migration_involving};
-use crate::scheduling::placement::{Purpose, select_host_among};
+use crate::scheduling::drain_waits::waits;
 use crate::state::{State, epoch_of, host_of, occupies};
 use crate::storage::host_data::{describe_data_on, has_files};
+use crate::vms::checks::stays_running;
 
 /// Time allowed after a guest's shutdown timeout for the force-off and the agent's report, in ms.
 pub const FORCE_OFF_MS: u64 = 30_000;
-/// After this many aborted migrations a VM is stuck, until its migration policy changes.
+/// After this many aborted migrations a VM is stuck, until its migration policy changes. Aborts that their targets may have
+/// caused count only when no other suitable host is left.
 pub const ATTEMPTS_MAX: usize = 3;
 /// Backoff after an aborted migration, in ms, multiplied by the number of aborts.
 const RETRY_BACKOFF_MS: u64 = 2_000;
@@ -153,7 +154,7 @@ impl HostDrain<'_> {
         if leaving >= at_once {
             return None;
         }
-        let failed = self.failed();
+        let failed = Attempts::new(self.state, self.host, self.drain.started_ms);
         let stops = |vm: &Vm| self.drain.on_stuck() == OnStuck::Stop && vm.desired_running;
         let mut stuck: Vec<(&Vm, Reason)> = Vec::new();
         for vm in vms.iter().copied().filter(|vm| can_relocate(vm)) {
@@ -245,6 +246,8 @@ impl HostDrain<'_> {
                 vms.iter()
                     .filter_map(|vm| drain_advice::for_own_policy(self.state, vm)),
             );
+            let waits = waits(self.state, self.host, self.drain);
+            parts.extend(waits.iter().map(|why| Text::from(why).full().to_owned()));
             return parts.join("; ");
         }
         if let Some(migration) = under_way {
@@ -320,7 +323,7 @@ impl HostDrain<'_> {
         if !is_late && (!self.is_up || self.is_busy(self.host)) {
             return None;
         }
-        let failed = self.failed();
+        let failed = Attempts::new(self.state, self.host, self.drain.started_ms);
         for entry in &self.drain.vms {
             let stays = |reason| {
                 Some(Kind::NoteDrain(NoteDrain {
@@ -331,7 +334,10 @@ impl HostDrain<'_> {
                     ..NoteDrain::default()
                 }))
             };
-            let vm = self.state.vm(&entry.vm).filter(|vm| vm.desired_running);
+            let vm = self
+                .state
+                .vm(&entry.vm)
+                .filter(|vm| stays_running(self.state, vm));
             // Skip a VM that was deleted, is stopped, or has already returned.
             let Some(vm) = vm.filter(|vm| host_of(vm) != self.host) else {
                 return stays(None);
@@ -376,25 +382,31 @@ impl HostDrain<'_> {
         })
     }
 
-    fn plan_move(&self, vm: &Vm, to: &str, failed: &BTreeMap<&str, (usize, &Migration)>) -> Next {
+    fn plan_move(&self, vm: &Vm, to: &str, failed: &Attempts<'_>) -> Next {
         let name = name_of(vm);
         if vm.state() != VmState::Running {
             return Next::Later;
         }
-        let (to, need) = match to {
-            "" => (self.other_target(vm).unwrap_or_default(), MigrationNeed::Required),
-            home => (home.to_owned(), MigrationNeed::Optional),
+        let (untried, need) = match to {
+            "" => (failed.untried_target(vm), MigrationNeed::Required),
+            _ => (None, MigrationNeed::Optional),
         };
-        let plan = automatic_plan(self.state, name, to, need);
-        if let Some((count, last)) = failed.get(name) {
-            if *count >= ATTEMPTS_MAX && !self.has_other_policy(&plan, last) {
+        let attempts = failed.of(name);
+        let counts = |attempt: &&&Migration| untried.is_none() || !may_be_targets_fault(attempt);
+        let count = attempts.iter().filter(counts).count();
+        let plan = automatic_plan(self.state, name, untried.unwrap_or_else(|| to.to_owned()), need);
+        if let Some(last) = attempts.first() {
+            if count >= ATTEMPTS_MAX && !self.has_other_policy(&plan, last) {
                 let why = last.reason.clone().unwrap_or_default();
                 return Next::Stuck(match need {
+                    MigrationNeed::Required if may_be_targets_fault(last) => {
+                        drain_advice::after_refusals(&failed.suspects(name), &why)
+                    }
                     MigrationNeed::Required => drain_advice::after_aborts(self.state, vm, why),
                     _ => why,
                 });
             }
-            let backoff_ms = RETRY_BACKOFF_MS.saturating_mul(*count as u64);
+            let backoff_ms = RETRY_BACKOFF_MS.saturating_mul(count.max(1) as u64);
             if self.now_ms.saturating_sub(last.changed_ms) < backoff_ms {
                 return Next::Later;
             }
@@ -421,40 +433,6 @@ impl HostDrain<'_> {
         let tried = MigrationPolicy::from(aborted.options.unwrap_or_default());
         preflight(self.state, plan)
             .is_ok_and(|found| found.refusal().is_none() && MigrationPolicy::from(found.options) != tried)
-    }
-
-    /// The best target among the hosts that have not rejected the VM's disks in this drain, such as for lack of space.
-    fn other_target(&self, vm: &Vm) -> Option<String> {
-        let recent = self.state.migrations().rev();
-        let recent = recent.take_while(|migration| migration.created_ms >= self.drain.started_ms);
-        let is_refused = |migration: &&Migration| {
-            let code = migration.reason.as_ref().map(|why| why.code.as_str());
-            migration.vm == name_of(vm)
-                && !migration.disks.is_empty()
-                && code == Some(Code::DiskUnusable.as_str())
-        };
-        let refused: Vec<&str> = recent
-            .filter(is_refused)
-            .map(|migration| &*migration.to)
-            .collect();
-        let spec = vm.spec.as_ref().filter(|_| !refused.is_empty())?;
-        let purpose = Purpose::Migrate { from: host_of(vm) };
-        select_host_among(self.state, spec, purpose, |host| !refused.contains(&host)).ok()?
-    }
-
-    /// Aborted migrations of each VM since the drain began: their number and the last one.
-    fn failed(&self) -> BTreeMap<&str, (usize, &Migration)> {
-        let mut failed: BTreeMap<&str, (usize, &Migration)> = BTreeMap::new();
-        let all = self.state.migrations().rev();
-        for migration in all.take_while(|migration| migration.created_ms >= self.drain.started_ms) {
-            let touches = migration.from == self.host || migration.to == self.host;
-            // An earlier VM may have had this name.
-            let is_same_vm = self.state.vm_of_migration(migration).is_some();
-            if touches && is_same_vm && migration.phase() == MigrationPhase::Aborted {
-                failed.entry(&migration.vm).or_insert((0, migration)).0 += 1;
-            }
-        }
-        failed
     }
 
     fn entry(&self, vm: &str) -> Option<&DrainedVm> {

@@ -23,6 +23,7 @@ use crate::limits::{
 use crate::operations::kinds::{action_named, kind_named};
 use crate::state::backups::Backups;
 use crate::state::collections::Table;
+use crate::state::maintenance::Maintenance;
 use crate::state::notices::{PAST_ITEMS_MAX, key_of};
 use crate::state::stored_response::StoredResponse;
 use crate::state::view_cache::ViewCache;
@@ -70,6 +71,7 @@ impl State {
             operations: self.operations.values().cloned().collect(),
             last_operation: self.last_operation,
             backups: self.backups.stored(),
+            maintenance: self.maintenance.stored(),
             events: self.events.values().cloned().collect(),
             notices: Some(self.notices().clone()).filter(|notices| notices.last_notice != 0),
             requests: requests.collect(),
@@ -215,6 +217,8 @@ impl State {
             operations: operations_of(snapshot.operations, snapshot.last_operation)?,
             last_operation: snapshot.last_operation,
             backups: backups_of(snapshot.backups.unwrap_or_default())?,
+            maintenance: Maintenance::of_stored(snapshot.maintenance.unwrap_or_default())
+                .ok_or(DecodeError::List("maintenance runs"))?,
             events: snapshot
                 .events
                 .into_iter()

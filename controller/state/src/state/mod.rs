@@ -7,6 +7,7 @@ pub(crate) mod digest;
 mod essentials;
 pub(crate) mod firewall_policies;
 pub(crate) mod index;
+mod maintenance;
 pub(crate) mod notices;
 mod queries;
 mod rows;
@@ -66,6 +67,7 @@ pub struct State {
     pub(crate) operations: Table<u64, StoredOperation>,
     pub(crate) last_operation: u64,
     pub(crate) backups: Backups,
+    pub(crate) maintenance: maintenance::Maintenance,
     pub(crate) events: Map<u64, Event>,
     pub(crate) notices: CopyOnWrite<drover_proto::v1::StoredNotices>,
     pub(crate) requests: Requests,
@@ -184,6 +186,7 @@ impl Default for State {
             operations: Table::default(),
             last_operation: 0,
             backups: Backups::default(),
+            maintenance: maintenance::Maintenance::default(),
             events: Map::default(),
             notices: CopyOnWrite::default(),
             requests: Requests::default(),

@@ -5,8 +5,8 @@
 use drover_proto::v1::{Reason, Vm, VmDevice, VmDeviceState, VmPriority, VmState};
 use drover_proto::{ApiError, Code};
 
-use crate::levels::FAILOVER;
-use crate::limits::RESTARTS_MAX;
+use crate::levels::{FAILOVER, IGNORED_SHUTDOWNS};
+use crate::limits::{RESTARTS_MAX, SHUTDOWN_MS};
 use crate::state::{State, arrival_migration, epoch_of, spec_of};
 
 /// Whether the cluster must keep the VM running, at least on its own host. See also [`fails_over`].
@@ -94,6 +94,12 @@ pub fn is_disk_locked(why: &Reason) -> bool {
 pub fn may_restart(state: &State, vm: &Vm) -> bool {
     is_highly_available(vm) && (state.feature_level >= FAILOVER || vm.restarts < RESTARTS_MAX)
         || has_autostart(vm) && has_reason(vm, Code::DiskLocked)
+}
+
+/// Whether the VM should run, or may do so for long: its guest can ignore a shutdown that is not forced soon.
+pub(crate) fn stays_running(state: &State, vm: &Vm) -> bool {
+    let may_ignore = vm.shutdown != 0 && !(1..=SHUTDOWN_MS).contains(&vm.force_after_ms);
+    vm.desired_running || (may_ignore && state.feature_level >= IGNORED_SHUTDOWNS)
 }
 
 /// Whether an attached disk has a problem: the guest waits for it, or may have lost writes.

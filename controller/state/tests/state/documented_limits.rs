@@ -66,6 +66,10 @@ fn constants() -> Vec<(&'static str, u64)> {
         ("`--throttle`", u64::from(THROTTLE_PERCENT_MAX)),
         ("Deadline of a migration", DEADLINE_MS_MAX),
         ("Deadline of a drain", DRAIN_MS_MAX),
+        (
+            "Hosts that a maintenance run takes out at a time",
+            u64::from(MAINTENANCE_PARALLEL_MAX),
+        ),
         ("Volumes", VOLUMES_MAX as u64),
         ("Volumes that a team can create", TEAM_VOLUMES_MAX as u64),
         ("Size of a volume", VOLUME_BYTES_MAX),
@@ -145,6 +149,7 @@ fn constants() -> Vec<(&'static str, u64)> {
         ),
         ("Events", EVENTS_MAX as u64),
         ("Audit records", AUDIT_MAX as u64),
+        ("Maintenance runs", MAINTENANCE_RUNS_MAX as u64),
         ("Ended operations", OPERATIONS_ENDED_MAX as u64),
         (
             "Ended operations of backup policies",

@@ -10,6 +10,7 @@ mod common;
 mod documented_limits;
 mod hosts;
 mod indexes;
+mod maintenance;
 mod migrations;
 mod networks;
 mod notifications;

@@ -21,11 +21,14 @@ use crate::support::http::{Http, Reply};
 use crate::support::{Cluster, name, patient, until};
 
 /// RPCs for users that need no route, each with its reason.
-const WITHOUT_ROUTE: [&str; 6] = [
+const WITHOUT_ROUTE: [&str; 8] = [
     // Steps of `ctl ceph join`, which needs root on the host, and of `ctl cluster validate`.
     rpc::JoinCeph::METHOD.name,
     rpc::CheckCephFencing::METHOD.name,
     rpc::MeasureTcp::METHOD.name,
+    // Parts of `ctl maintenance run --dry-run`, which also plans each drain, and of `--exec`, whose command runs in `ctl`.
+    rpc::PlanMaintenance::METHOD.name,
+    rpc::ReportMaintenanceCommand::METHOD.name,
     // `PATCH /vms/{vm}` makes these changes with `UpdateVm`.
     rpc::ChangeVm::METHOD.name,
     rpc::SetVmAvailability::METHOD.name,
@@ -121,6 +124,7 @@ async fn every_route_works_and_every_user_rpc_has_a_route() {
     operations(&mut program).await;
     backups(&mut program).await;
     notifications(&mut program).await;
+    maintenance(&mut program).await;
     hosts(&mut program).await;
     access(&mut program).await;
     controllers(&mut program, &cluster, near).await;
@@ -711,6 +715,58 @@ async fn hosts(program: &mut Program) {
         .await;
     program.read("POST /hosts/{host}/release", &["host2"]).await;
     program.read("DELETE /hosts/{host}", &["host2"]).await;
+}
+
+/// The run does not get beyond its download, because no agent is there.
+async fn maintenance(program: &mut Program) {
+    let run = program
+        .done("POST /maintenance/runs", &[], json!({"hosts": ["host2"]}))
+        .await;
+    assert_eq!(
+        (&run["state"], &run["options"]["parallel"]),
+        (&json!("running"), &json!(1))
+    );
+    program
+        .refused("POST /maintenance/runs", &[], "maintenance")
+        .await;
+    let paused = program.read("POST /maintenance/pause", &[]).await;
+    assert!(
+        paused["remedy"]
+            .as_str()
+            .unwrap()
+            .contains("ctl maintenance resume")
+    );
+    assert_eq!(
+        program.read("POST /maintenance/resume", &[]).await["state"],
+        "running"
+    );
+    let aborted = program.read("POST /maintenance/abort", &[]).await;
+    assert_eq!(
+        aborted["ended_ms"],
+        program.read("GET /maintenance/runs/{run}", &["1"]).await["ended_ms"]
+    );
+    let listed = program.read("GET /maintenance/runs?consistent=true", &[]).await;
+    assert_eq!(listed["items"][0]["state"], "aborted");
+
+    let unknown_zone = json!({"time": "03:00", "time_zone": "Europe/Atlantis"});
+    let reply = program
+        .call("POST /maintenance/schedule", &[], unknown_zone)
+        .await;
+    assert_eq!(reply.refusal(400).0, "invalid_argument");
+    program
+        .done(
+            "POST /maintenance/schedule",
+            &[],
+            json!({"time": "03:00", "days": ["sun"]}),
+        )
+        .await;
+    let schedule = &program.read("GET /maintenance/schedule", &[]).await["schedule"];
+    assert_eq!(
+        (&schedule["time_zone"], &schedule["window_ms"]),
+        (&json!("UTC"), &json!(14_400_000))
+    );
+    assert!(schedule["next_run_ms"].is_u64());
+    assert!(program.read("DELETE /maintenance/schedule", &[]).await["schedule"].is_null());
 }
 
 async fn access(program: &mut Program) {

@@ -58,6 +58,8 @@ impl Tour {
             RestoreHost PlanDrain SetHostLabels SetHostBmc SetHostBandwidth RemoveHost ListHostLoads GetHostLoad
             AddPool RemovePool ScanPool AdoptVolume CreateVolume CreateNetwork ImportImage NoteImport DeleteImage
             AddPortForward RemovePortForward SetHostBridges MeasureTcp
+            StartMaintenance PlanMaintenance ListMaintenance WatchMaintenance PauseMaintenance ResumeMaintenance
+            AbortMaintenance ReportMaintenanceCommand SetMaintenanceSchedule
             GetCeph JoinCeph RemoveCephDisk CheckCephFencing
             SetQuota DeleteQuota
             Publish WithdrawPublication

@@ -6,24 +6,12 @@ use drover_views::requests::{BackupPolicySettings, BackupRetention};
 use drover_views::{BackupPolicyView, FreezePolicy};
 
 use super::status;
+use crate::commands::calendar::{Days, parse_time, parse_weekdays};
 use crate::commands::{Session, parse_name};
 use crate::confirm::Consent;
 use crate::failure::Result;
 use crate::output::Output;
 use crate::units::{instant, parse_bandwidth_limit};
-
-const WEEKDAYS: [&str; 7] = [
-    "monday",
-    "tuesday",
-    "wednesday",
-    "thursday",
-    "friday",
-    "saturday",
-    "sunday",
-];
-
-/// One day or a range of days, by their short names.
-type Days = Vec<String>;
 
 /// `ctl backup policy …`
 #[derive(Debug, Subcommand)]
@@ -126,37 +114,6 @@ impl From<SettingsArgs> for BackupPolicySettings {
             paused: args.pause.then_some(true),
         }
     }
-}
-
-/// Parses `2:00` or `02:00` into the latter.
-fn parse_time(text: &str) -> std::result::Result<String, String> {
-    let (hour, minute) = text.trim().split_once(':').unwrap_or_default();
-    match (hour.parse::<u8>(), minute.parse::<u8>(), minute.len()) {
-        (Ok(hour @ 0..24), Ok(minute @ 0..60), 2) => Ok(format!("{hour:02}:{minute:02}")),
-        _ => Err("expected a time of day from 00:00 to 23:59".to_owned()),
-    }
-}
-
-/// Parses `Sat`, `saturday`, `mon..fri` or `fri-mon`.
-fn parse_weekdays(text: &str) -> std::result::Result<Days, &'static str> {
-    let number = |day: &str| {
-        let day = day.trim().to_ascii_lowercase();
-        let found = WEEKDAYS
-            .iter()
-            .position(|name| day.len() >= 3 && name.starts_with(&day));
-        found.ok_or("expected days from mon to sun, e.g. sat,sun or mon..fri")
-    };
-    let (first, last) = text
-        .split_once("..")
-        .or(text.split_once('-'))
-        .unwrap_or((text, text));
-    let (first, last) = (number(first)?, number(last)?);
-    let days = WEEKDAYS
-        .iter()
-        .cycle()
-        .skip(first)
-        .take((last + 7 - first) % 7 + 1);
-    Ok(days.map(|name| name[..3].to_owned()).collect())
 }
 
 fn parse_retention(text: &str) -> std::result::Result<BackupRetention, String> {
@@ -263,24 +220,4 @@ async fn set(session: &Session, request: v1::SetBackupPolicyRequest, verb: &str)
         &view,
         &format!("policy {name} {verb}: at {times} in time zone {zone}{selected}{next}"),
     )
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn days_are_read_in_any_case_and_as_ranges() {
-        for (text, days) in [
-            (" Sun", "sun"),
-            ("TUESDAY", "tue"),
-            ("mon..fri", "mon tue wed thu fri"),
-            ("Sat - Mon", "sat sun mon"),
-        ] {
-            assert_eq!(parse_weekdays(text).unwrap().join(" "), days);
-        }
-        for text in ["", "s", "1-5", "mon..", "mon..wed..fri", "month"] {
-            assert!(parse_weekdays(text).is_err(), "{text}");
-        }
-    }
 }

@@ -1,18 +1,18 @@
 //! `ctl host drain` and `restore`: a host before and after its maintenance.
 
-use std::collections::BTreeSet;
-use std::sync::{Mutex, PoisonError};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use clap::Args;
 use drover_proto::v1::{self, DrainPhase};
 use drover_proto::{Code, rpc};
 use drover_views::requests::Drain;
 use drover_views::units::millis;
-use drover_views::{BytesView, DrainPlanView, DrainView, HostView, OnStuck, ReasonView, SideEffectKind};
+use drover_views::{BytesView, DrainPlanView, HostView, OnStuck, SideEffectKind};
 
+use super::drain_delays::Delays;
+use super::drain_progress::{self, DrainProgress};
 use super::unused_data::UnusedData;
-use super::{ceph_daemons, drain_delays, failover_risk};
+use super::{ceph_daemons, drain_restarts, failover_risk};
 use crate::commands::Session;
 use crate::failure::{CliError, Exit, Result};
 use crate::output::Output;
@@ -22,8 +22,6 @@ use crate::wait::{Deadline, TimeoutArg, Wait, WaitStatus};
 
 /// Between two reads of a host whose VMs migrate, which takes minutes.
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
-/// Between two reads of the migrations, whose list is long.
-const DELAYS_INTERVAL: Duration = Duration::from_secs(3);
 
 /// `ctl host drain …`
 #[derive(Debug, Args)]
@@ -141,6 +139,7 @@ async fn report_empty(session: &Session, name: &str, host: v1::Host, with_data: 
     let unused = UnusedData::scan(session, name).await;
     unused.warn(moves_data(&host));
     failover_risk::warn_before_reboot(session, name).await;
+    let stay_off = drain_restarts::check(session, name, &host).await?;
     let [reboot, remove] = match ceph_daemons::are_ignored(&host) {
         true => [" (Ceph was not asked)"; 2],
         false => [", safe to reboot", ", safe to remove"],
@@ -172,6 +171,12 @@ async fn report_empty(session: &Session, name: &str, host: v1::Host, with_data: 
             "{name} runs no VMs{reboot}, but it still has {data}; `ctl host drain {name} --with-data` moves that; {restore}"
         ),
     };
+    for line in stay_off {
+        match session.out.is_verbose() {
+            true => sentence += &format!("\n{line}"),
+            false => Output::warn(&line),
+        }
+    }
     if host
         .drain
         .as_ref()
@@ -186,21 +191,16 @@ fn moves_data(host: &v1::Host) -> bool {
     host.drain.as_ref().is_some_and(|drain| drain.with_data)
 }
 
-/// The host once the drain that is under way has emptied it.
-pub async fn emptied(session: &Session, name: &str, deadline: Deadline) -> Result<v1::Host> {
-    let host = followed(session, name, DrainPhase::Moving, deadline).await?;
+/// The host once the drain that is under way has emptied it, and the VMs that it has shut down had the time to start.
+async fn emptied(session: &Session, name: &str, deadline: Deadline) -> Result<v1::Host> {
+    let mut progress = DrainProgress::default();
+    let host = followed(session, name, DrainPhase::Moving, &mut progress, deadline).await?;
+    let host = drain_restarts::settled(session, name, host, &mut progress, deadline).await?;
     let drain = host.drain.clone().unwrap_or_default();
     side_effects::report(&drain.side_effects);
     match drain.phase() {
         DrainPhase::Empty => {
-            if !drain.gateway_warning.is_empty() {
-                Output::warn(&drain.gateway_warning);
-            }
-            if ceph_daemons::are_ignored(&host) {
-                Output::warn(&format!(
-                    "Ceph was not asked; its writes may stop while {name} is off"
-                ));
-            }
+            drain_progress::warn_when_empty(name, &host);
             Ok(host)
         }
         DrainPhase::Failed => {
@@ -243,10 +243,13 @@ fn advice(name: &str, code: &str, drain: &v1::Drain) -> String {
     }
     let obstacles: Vec<&v1::Reason> = drain.vms.iter().flat_map(|vm| &vm.reason).collect();
     let diverges = |why: &&v1::Reason| why.code == Code::NoConvergence.as_str();
+    let lacks_host = |why: &&v1::Reason| why.code == Code::NoHostFits.as_str();
     let first = if code == Code::DeadlineExceeded.as_str() {
         format!("allow more time with `ctl host drain {name} --deadline DURATION`")
     } else if !obstacles.is_empty() && obstacles.iter().all(diverges) {
         format!("repeat `ctl host drain {name}` with other limits")
+    } else if !obstacles.is_empty() && !obstacles.iter().any(lacks_host) {
+        format!("remove the cause and repeat `ctl host drain {name}`")
     } else {
         "add a host or free capacity (`ctl placement explain VM` shows what is missing)".to_owned()
     };
@@ -280,8 +283,9 @@ pub async fn restore(session: &Session, args: RestoreArgs) -> Result<()> {
 }
 
 /// The host once it has its VMs and its Ceph daemons back.
-pub async fn returned(session: &Session, name: &str, deadline: Deadline) -> Result<v1::Host> {
-    let host = followed(session, name, DrainPhase::Returning, deadline).await?;
+async fn returned(session: &Session, name: &str, deadline: Deadline) -> Result<v1::Host> {
+    let mut progress = DrainProgress::default();
+    let host = followed(session, name, DrainPhase::Returning, &mut progress, deadline).await?;
     match host.ceph {
         Some(_) => ceph_daemons::await_return(session, name, deadline).await,
         None => Ok(host),
@@ -289,47 +293,31 @@ pub async fn returned(session: &Session, name: &str, deadline: Deadline) -> Resu
 }
 
 /// The host once its drain is in another phase. What becomes of its VMs is reported meanwhile.
-async fn followed(session: &Session, name: &str, phase: DrainPhase, deadline: Deadline) -> Result<v1::Host> {
-    let what = match phase {
-        DrainPhase::Moving => format!("{name} to be empty"),
-        _ => format!("the VMs of {name} to return"),
-    };
+async fn followed(
+    session: &Session,
+    name: &str,
+    phase: DrainPhase,
+    progress: &mut DrainProgress,
+    deadline: Deadline,
+) -> Result<v1::Host> {
     let wait = Wait {
         sequel: format!("the operation continues, `ctl host show {name}` shows the progress"),
         interval: POLL_INTERVAL,
-        ..Wait::new(session.out, what, deadline)
+        ..Wait::new(session.out, drain_progress::goal(name, phase), deadline)
     };
-    let mut reported = BTreeSet::new();
-    let known_delays = Mutex::new(None::<(Instant, Vec<String>)>);
-    let known = || known_delays.lock().unwrap_or_else(PoisonError::into_inner);
+    let delays = Delays::default();
     let ask = async || -> Result<(v1::Host, Vec<String>, Option<BytesView>)> {
         let host = session.client.host(name).await?;
-        let progress = data_progress(session, name, &host).await;
-        let recent = known().clone().filter(|(at, _)| at.elapsed() < DELAYS_INTERVAL);
-        if let Some((_, delays)) = recent {
-            return Ok((host, delays, progress));
-        }
-        let delays = drain_delays::read(session, &host).await;
-        *known() = Some((Instant::now(), delays.clone()));
-        Ok((host, delays, progress))
+        let moved = data_progress(session, name, &host).await;
+        let delays = delays.read(session, &host).await;
+        Ok((host, delays, moved))
     };
-    let status = |(host, delays, progress): &(v1::Host, Vec<String>, Option<BytesView>)| {
-        let drain = host.drain.clone().unwrap_or_default();
-        let has_ended = drain.phase() != phase;
+    let status = |(host, delays, moved): &(v1::Host, Vec<String>, Option<BytesView>)| {
         let mut obstacles = delays.clone();
-        let drain = DrainView::from(drain);
-        obstacles.extend(drain.data_obstacle.as_ref().map(ReasonView::line));
-        obstacles.extend(drain.ceph_obstacle.as_ref().map(ReasonView::line));
-        for vm in drain.vms {
-            if let Some(why) = vm.reason.as_ref().filter(|_| !has_ended && !vm.stopped) {
-                obstacles.push(format!("{} cannot be migrated: {}", vm.vm, why.line()));
-            } else if phase == DrainPhase::Moving && reported.insert(vm.line()) {
-                session.out.note(&vm.line());
-            }
-        }
-        match *progress {
-            _ if has_ended => WaitStatus::Done,
-            Some(progress) if obstacles.is_empty() => WaitStatus::Progress(progress),
+        obstacles.extend(progress.report(session.out, host, phase));
+        match *moved {
+            _ if host.drain.as_ref().map(v1::Drain::phase) != Some(phase) => WaitStatus::Done,
+            Some(moved) if obstacles.is_empty() => WaitStatus::Progress(moved),
             _ => WaitStatus::Pending(obstacles.join("; ")),
         }
     };

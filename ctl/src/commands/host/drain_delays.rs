@@ -1,8 +1,31 @@
 //! Why a drain takes long although no VM is stuck. The drain's record does not say; the host's migrations do.
 
+use std::cell::RefCell;
+use std::time::{Duration, Instant};
+
 use drover_proto::v1::{self, DrainPhase, MigrationPhase};
 
 use crate::commands::Session;
+
+/// Between two reads of the migrations, whose list is long.
+const READ_INTERVAL: Duration = Duration::from_secs(3);
+
+/// The delays of one drain, for a caller that asks often.
+#[derive(Default)]
+pub struct Delays(RefCell<Option<(Instant, Vec<String>)>>);
+
+impl Delays {
+    /// Like [`read`], but reuses a recent answer.
+    pub async fn read(&self, session: &Session, host: &v1::Host) -> Vec<String> {
+        let known = self.0.borrow().clone();
+        if let Some((_, delays)) = known.filter(|(at, _)| at.elapsed() < READ_INTERVAL) {
+            return delays;
+        }
+        let delays = read(session, host).await;
+        self.0.replace(Some((Instant::now(), delays.clone())));
+        delays
+    }
+}
 
 /// A sentence for each migration that holds up the drain of `host`. None if the migrations cannot be read.
 pub async fn read(session: &Session, host: &v1::Host) -> Vec<String> {

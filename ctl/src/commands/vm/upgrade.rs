@@ -61,7 +61,9 @@ pub async fn run(session: &Session, args: &UpgradeArgs) -> Result<()> {
         let new = MigrationRequest {
             max_downtime_ms,
             deadline_ms: args.deadline.map(to_ms),
-            ..new_upgrade(&row)
+            vm: row.vm.clone(),
+            upgrade: true,
+            ..MigrationRequest::default()
         };
         if ended.is_err() {
             row.outcome = UpgradeOutcome::NotTried;
@@ -77,31 +79,6 @@ pub async fn run(session: &Session, args: &UpgradeArgs) -> Result<()> {
     }
     session.out.list(&rows)?;
     ended
-}
-
-/// Upgrades the VMs on these hosts that run in another VMM than the installed one.
-pub async fn outdated_on(session: &Session, names: &[String]) -> Result<()> {
-    let hosts = session.client.hosts(RetryPolicy::default()).await?;
-    for vm in session.client.vms(RetryPolicy::default()).await? {
-        let is_there = names.iter().any(|name| host_of(&vm) == Some(name));
-        let is_idle = vm.state() == v1::VmState::Running && vm.migration.is_empty();
-        let installed = installed_on(&hosts, &vm);
-        let mut row = UpgradeView::new(&vm, installed.as_ref());
-        if is_there && is_idle && installed.is_some() && !row.is_up_to_date() {
-            let new = new_upgrade(&row);
-            upgrade(session, &mut row, new, Deadline::never()).await?;
-            session.out.note(&row.sentence());
-        }
-    }
-    Ok(())
-}
-
-fn new_upgrade(row: &UpgradeView) -> MigrationRequest {
-    MigrationRequest {
-        vm: row.vm.clone(),
-        upgrade: true,
-        ..MigrationRequest::default()
-    }
 }
 
 /// The VMs that were named, each once and whatever their state; or those that run, of a host or of all.

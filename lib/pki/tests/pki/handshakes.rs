@@ -44,6 +44,12 @@ impl Fleet for WhoAreYou {
     async fn report_vm(&self, _: Request<ReportVmRequest>) -> Result<Response<ReportVmResponse>, Status> {
         Err(Status::unimplemented(""))
     }
+    async fn report_updates(
+        &self,
+        _: Request<drover_proto::v1::ReportUpdatesRequest>,
+    ) -> Result<Response<drover_proto::v1::ReportUpdatesResponse>, Status> {
+        Err(Status::unimplemented(""))
+    }
     async fn report_migration(
         &self,
         _: Request<ReportMigrationRequest>,

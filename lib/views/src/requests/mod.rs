@@ -11,6 +11,7 @@ mod firewall;
 mod io_limits;
 mod keys;
 mod labels;
+mod maintenance;
 mod migration;
 mod migration_policy;
 mod network;
@@ -36,6 +37,7 @@ pub use self::firewall::{FirewallPolicyReplacement, NewFirewallPolicy, NewFirewa
 pub use self::io_limits::{DeviceKind, IoLimitsChange};
 pub use self::keys::{KeyboardLayout, Keys};
 pub use self::labels::LabelChange;
+pub use self::maintenance::{MaintenanceOptions, MaintenanceResumption, NewMaintenanceSchedule};
 pub use self::migration::MigrationRequest;
 pub use self::migration_policy::MigrationPolicyChange;
 pub use self::network::{NetworkChange, NewNetwork, NewPortForward};

@@ -162,6 +162,12 @@ impl State {
                 }
             }
         }
+        if self
+            .maintenance_schedule()
+            .is_some_and(|schedule| schedule.since_ms > to_ms)
+        {
+            self.maintenance.schedule.get_or_insert_default().since_ms = to_ms;
+        }
         // These times move whatever their age, so that a clock step never makes a deleted VM's backups expire.
         self.backups.records.update_all(|record| {
             let retries = record.outcomes.iter_mut().map(|outcome| &mut outcome.retry_ms);
@@ -220,6 +226,17 @@ impl State {
             visit(&mut operation.changed_ms);
         });
         self.backups.tasks.update_all(|task| visit(&mut task.retry_ms));
+        self.maintenance.runs.update_all(|run| {
+            let mut times = vec![&mut run.started_ms, &mut run.changed_ms, &mut run.resumed_ms];
+            for entry in &mut run.hosts {
+                times.extend([
+                    &mut entry.step_since_ms,
+                    &mut entry.waits_since_ms,
+                    &mut entry.began_ms,
+                ]);
+            }
+            times.into_iter().for_each(&mut visit);
+        });
         self.notice_times().into_iter().for_each(&mut visit);
         let mut times = Vec::new();
         times.extend(self.removed_hosts.values_mut().map(|host| &mut host.removed_ms));

@@ -10,11 +10,11 @@
 //! A drain also cordons the host. The leader's reconciler decides which VM moves next and proposes ordinary migrations;
 //! the record here holds the request and its progress. So a drain survives the client that asked for it and every
 //! change of the leader. `drain_data` has the entries of a drain that also moves the host's data, and `ceph::gate`
-//! those of a drain that waits for Ceph.
+//! those of a drain that waits for Ceph. `returns` decides which VMs return.
 
 use drover_proto::v1::{
     AbortDrainRequest, Cordon, CordonHostRequest, Drain, DrainHostRequest, DrainPhase, DrainedVm, EndDrain,
-    Host, HostState, NoteDrain, OnStuck, Reason, RestoreHostRequest, ShutdownVm, StartVm,
+    Host, HostState, MaintenanceState, NoteDrain, OnStuck, Reason, RestoreHostRequest, ShutdownVm, StartVm,
     UncordonHostRequest, Vm,
 };
 use drover_proto::{ApiError, Code};
@@ -22,15 +22,16 @@ use drover_proto::{ApiError, Code};
 use super::drain_data::forget_data;
 use crate::apply::vms::restarts::explain_restart;
 use crate::apply::{Applied, Tx, bounded, reason};
-use crate::fields::{self, invalid, quoted};
+use crate::fields::{self, invalid, listed, quoted};
 use crate::hosts::{drain_phase, is_own_drain};
-use crate::levels::{ALL_CONFLICTS, DEPARTURES, DRAINS_YIELD};
-use crate::limits::{DRAIN_MS_MAX, SHUTDOWN_MS};
+use crate::levels::{ALL_CONFLICTS, DEPARTURES, DRAINS_YIELD, LATER_DECISIONS};
+use crate::limits::{DRAIN_MS_MAX, FAILED_HOSTS_MAX, SHUTDOWN_MS};
 use crate::networks::gateway_choice::{drain_warning, unreported_drain_warning};
 use crate::scheduling::cordons::drains_data;
 use crate::scheduling::drain::{data_limit_ms, default_limit_ms, leave_order};
+use crate::scheduling::drain_attempts::Attempts;
 use crate::scheduling::drain_end::{check_ceph_agrees, has_vms};
-use crate::state::index::By;
+use crate::scheduling::drain_waits::is_restarting;
 use crate::state::{host_of, is_committed, is_ended, occupies};
 use crate::storage::host_data::{bytes_on, describe_data_on, has_files};
 
@@ -53,7 +54,7 @@ fn reset_ceph_gate(drain: &mut Drain) {
 }
 
 impl Tx<'_> {
-    fn cordon(&mut self, name: &str, why: &str) {
+    pub(crate) fn cordon(&mut self, name: &str, why: &str) {
         let (now_ms, caller) = (self.now_ms, self.caller);
         let Some(host) = self.state.hosts.get_mut(name) else {
             return;
@@ -81,12 +82,14 @@ impl Tx<'_> {
     pub(crate) fn cordon_host(&mut self, cordon: &CordonHostRequest) -> Applied {
         fields::text("reason", &cordon.reason)?;
         self.known_host("name", &cordon.name)?;
+        self.take_cordon_from_run(&cordon.name);
         self.cordon(&cordon.name, &cordon.reason);
         Ok(self.host_response(&cordon.name))
     }
 
     pub(crate) fn uncordon_host(&mut self, uncordon: &UncordonHostRequest) -> Applied {
         let name = &uncordon.name;
+        self.state.check_not_being_updated(name)?;
         let host = self.known_host("name", name)?;
         refuse_while_moving(name, host)?;
         self.end_departure(name);
@@ -165,6 +168,14 @@ impl Tx<'_> {
             on_stuck => drain.set_on_stuck(on_stuck),
         }
         let skips_gate = asked.ignore_ceph && !drain.ignore_ceph;
+        // Without a reason, a drain with options or during a pause only helps the run's drain along.
+        let has_options =
+            asked.on_stuck() != OnStuck::Unspecified || asked.within_ms > 0 || asked.ignore_ceph;
+        let is_running =
+            (self.state.unfinished_maintenance()).is_some_and(|run| run.state() == MaintenanceState::Running);
+        if !asked.reason.is_empty() || (is_running && !has_options) {
+            self.take_cordon_from_run(name);
+        }
         self.cordon(name, &asked.reason);
         if !is_draining {
             self.host_event(
@@ -223,6 +234,7 @@ impl Tx<'_> {
 
     pub(crate) fn restore_host(&mut self, restore: &RestoreHostRequest) -> Applied {
         let (now_ms, caller, name) = (self.now_ms, self.caller, &restore.name);
+        self.state.check_not_being_updated(name)?;
         let is_here = |vm: &&String| self.state.vm(vm).is_some_and(|vm| host_of(vm) == name);
         let here: Vec<&String> = restore.only.iter().filter(is_here).collect();
         let drains = self.state.host(name).into_iter().flat_map(|host| &host.drain);
@@ -265,7 +277,7 @@ impl Tx<'_> {
         forget_data(&mut drain);
         reset_ceph_gate(&mut drain);
         for vm in &mut drain.vms {
-            (vm.reason, vm.since_ms) = (None, 0);
+            (vm.reason, vm.since_ms, vm.was_stopped) = (None, 0, false);
         }
         let coming = drain.vms.len();
         if coming > 0 {
@@ -293,8 +305,9 @@ impl Tx<'_> {
             if let Some(why) = &note.reason {
                 let message = format!("{} does not return to {name}: {}", note.vm, why.message);
                 self.host_event("host.vm_stays", name, message);
+                self.note_staying_vm(name, &note.vm);
             }
-            self.remove_returning_vm(name, &note.vm);
+            self.remove_drained_vm(name, &note.vm);
             return Ok(self.host_response(name));
         }
         // Ignore the command if the VM was deleted after the command was proposed.
@@ -382,6 +395,15 @@ impl Tx<'_> {
             ),
             Some(_) => (String::new(), String::new()),
         };
+        let stopped =
+            (drain.iter().flat_map(|drain| &drain.vms)).filter(|entry| entry.stopped || is_restarting(entry));
+        let stopped: Vec<String> = stopped.map(|entry| entry.vm.clone()).collect();
+        if !stopped.is_empty() && state.feature_level >= LATER_DECISIONS {
+            message += &format!(
+                "; guests that were shut down, and have yet to run again: {}",
+                listed(&stopped)
+            );
+        }
         if !warning.is_empty() {
             message += &format!("; {warning}");
         }
@@ -408,14 +430,18 @@ impl Tx<'_> {
             return;
         };
         let stopped = drain.vms.extract_if(.., |vm| vm.stopped);
-        let stopped: Vec<String> = stopped.map(|vm| vm.vm).collect();
+        let stopped: Vec<DrainedVm> = stopped.collect();
         let is_leaving = is_own_drain(name, drain);
-        for name in stopped {
+        for entry in stopped {
             // The start fails if the VM is being deleted.
-            if self.start_vm(&StartVm { name: name.clone() }).is_ok()
-                && self.state.feature_level >= DEPARTURES
+            if self
+                .start_vm(&StartVm {
+                    name: entry.vm.clone(),
+                })
+                .is_ok()
+                && level >= DEPARTURES
             {
-                let vm = self.vm_mut(&name);
+                let vm = self.vm_mut(&entry.vm);
                 // Mark the VM as restarting, or a shutdown still in progress would count as the guest's own power-off.
                 vm.restarting |= occupies(vm) && vm.shutdowns != 0;
                 if vm.shutdown == 0 {
@@ -424,7 +450,26 @@ impl Tx<'_> {
                 }
                 explain_restart(level, vm);
                 vm.ordered_start |= is_leaving && !occupies(vm);
+                if level >= LATER_DECISIONS {
+                    self.follow_restart(name, entry);
+                }
             }
+        }
+    }
+
+    /// Keeps a VM in the host's drain after its restart, if it belongs on that host. It starts on a host that has not refused it.
+    fn follow_restart(&mut self, host: &str, entry: DrainedVm) {
+        let started_ms = self.drain_mut(host).map_or(0, |drain| drain.started_ms);
+        let mut suspects = Attempts::new(self.state, host, started_ms).suspects(&entry.vm);
+        let vm = self.vm_mut(&entry.vm);
+        let was_stopped = host_of(vm) == host && !occupies(vm);
+        if was_stopped && !suspects.is_empty() {
+            suspects.truncate(FAILED_HOSTS_MAX);
+            vm.failed_hosts = suspects;
+        }
+        if was_stopped || !entry.to.is_empty() {
+            let kept = self.drained_vm_mut(host, &entry.vm);
+            (kept.to, kept.epoch, kept.was_stopped) = (entry.to, entry.epoch, was_stopped);
         }
     }
 
@@ -433,33 +478,11 @@ impl Tx<'_> {
         if self.state.feature_level < DRAINS_YIELD {
             return;
         }
-        for (_, name) in self.state.hosts.tagged(By::Task, "").keys() {
-            let Some(drain) = self.drain_mut(name) else {
-                continue;
-            };
-            for entry in drain.vms.iter_mut().filter(|entry| entry.vm == vm) {
-                entry.stopped = false;
-            }
+        for name in self.state.drains_listing(vm, |_, entry| entry.stopped) {
+            self.drained_vm_mut(&name, vm).stopped = false;
         }
-    }
-
-    /// Removes a deleted VM from all drains, so that they leave a new VM of this name alone.
-    pub(crate) fn forget_in_drains(&mut self, vm: &str) {
-        if self.state.feature_level < DRAINS_YIELD {
-            return;
-        }
-        let mut returning = Vec::new();
-        for (_, name) in self.state.hosts.tagged(By::Task, "").keys() {
-            let Some(drain) = self.drain_mut(name) else {
-                continue;
-            };
-            drain.vms.retain(|entry| entry.vm != vm);
-            if drain.phase() == DrainPhase::Returning {
-                returning.push(name.clone());
-            }
-        }
-        for name in returning {
-            self.remove_returning_vm(&name, vm);
+        for name in self.state.drains_listing(vm, |_, entry| is_restarting(entry)) {
+            self.remove_drained_vm(&name, vm);
         }
     }
 
@@ -467,58 +490,24 @@ impl Tx<'_> {
         self.state.hosts.get_mut(host)?.drain.as_mut()
     }
 
-    fn drained_vm_mut(&mut self, host: &str, vm: &str) -> &mut DrainedVm {
+    pub(crate) fn drained_vm_mut(&mut self, host: &str, vm: &str) -> &mut DrainedVm {
+        let searches_all = self.state.feature_level >= LATER_DECISIONS;
         let host = self.state.hosts.get_mut(host).expect("the caller knows the host");
         let vms = &mut host.drain.get_or_insert_default().vms;
-        let at = vms
-            .binary_search_by(|entry| entry.vm.as_str().cmp(vm))
-            .unwrap_or_else(|at| {
-                let vm = vm.to_owned();
-                vms.insert(
-                    at,
-                    DrainedVm {
-                        vm,
-                        ..DrainedVm::default()
-                    },
-                );
-                at
-            });
+        // A rename can leave the list unsorted.
+        let found = vms
+            .iter()
+            .position(|entry| entry.vm == vm)
+            .filter(|_| searches_all);
+        let found = found.map_or_else(|| vms.binary_search_by(|entry| entry.vm.as_str().cmp(vm)), Ok);
+        let at = found.unwrap_or_else(|at| {
+            let entry = DrainedVm {
+                vm: vm.to_owned(),
+                ..DrainedVm::default()
+            };
+            vms.insert(at, entry);
+            at
+        });
         &mut vms[at]
-    }
-
-    /// Updates the drains of both hosts after a hand-over.
-    pub(crate) fn on_hand_over(&mut self, from: &str, to: &str, vm: &str) {
-        let phase = |tx: &Self, host| tx.state.host(host).map_or(DrainPhase::Unspecified, drain_phase);
-        if from == to {
-            return;
-        }
-        if matches!(
-            phase(self, from),
-            DrainPhase::Moving | DrainPhase::Aborted | DrainPhase::Failed
-        ) {
-            let entry = self.drained_vm_mut(from, vm);
-            (entry.reason, entry.since_ms) = (None::<Reason>, 0);
-            to.clone_into(&mut entry.to);
-        }
-        if phase(self, to) == DrainPhase::Returning {
-            self.remove_returning_vm(to, vm);
-        }
-    }
-
-    /// Removes the VM from the list of VMs that must return to the host.
-    fn remove_returning_vm(&mut self, name: &str, vm: &str) {
-        let Some(host) = self.state.hosts.get_mut(name) else {
-            return;
-        };
-        let Some(drain) = &mut host.drain else { return };
-        drain.vms.retain(|entry| entry.vm != vm);
-        if drain.vms.is_empty() {
-            host.drain = None;
-            self.host_event(
-                "host.returned",
-                name,
-                format!("all VMs that return to {name} are back"),
-            );
-        }
     }
 }

@@ -363,6 +363,9 @@ impl Tx<'_> {
             format!("{host} was rebooted: its VMs have ended"),
         );
         self.end_unreachable(host);
+        if let Some(host) = self.state.hosts.get_mut(host) {
+            host.updates = None;
+        }
         self.note_reboot_in_shutdown(host);
         self.drop_terms(host);
         self.end_stray_runs(host, |_| true);

@@ -13,5 +13,6 @@ mod links;
 mod outages;
 mod quarantine;
 mod removal;
+mod returns;
 mod unreachable;
 mod witnesses;

@@ -23,7 +23,8 @@ use drover_proto::{ApiError, Code, LOCAL_ADDR, text};
 use crate::apply::{Applied, Effect, Tx, bounded, reason};
 use crate::fields::quoted;
 use crate::levels::{
-    CORDONED_SOURCES, ENDED_SOURCES, FAILOVER, FLUSHES, GUEST_DEVICES, INDEXED_HISTORY, OPTIONAL_CPU_FEATURES,
+    CORDONED_SOURCES, ENDED_SOURCES, FAILOVER, FLUSHES, GUEST_DEVICES, IGNORED_SHUTDOWNS, INDEXED_HISTORY,
+    OPTIONAL_CPU_FEATURES,
 };
 use crate::limits::{MIGRATIONS_ENDED_MAX, RECENT_MOVES_MAX};
 use crate::migrations::moving_disks::Selection;
@@ -261,6 +262,8 @@ impl Tx<'_> {
         let seen = (self.state.feature_level() >= OPTIONAL_CPU_FEATURES).then(|| cpu::of_run(self.state, vm));
         let device_model =
             crate::vms::device_model::of_run(vm).filter(|_| self.state.feature_level >= GUEST_DEVICES);
+        let pressed = (vm.devices.as_ref().map(|devices| devices.power_button_seq))
+            .filter(|_| self.state.feature_level >= IGNORED_SHUTDOWNS);
         let now_ms = self.now_ms;
         let migration = self.migration_mut(&commit.migration);
         migration.set_phase(if commit.post_copy {
@@ -283,6 +286,7 @@ impl Tx<'_> {
         vm.vmm = commit.vmm.as_ref().map(validate::vmm_build);
         vm.devices = None;
         vm.handed_over_device_model = device_model.unwrap_or(0);
+        vm.handed_over_shutdown = vm.handed_over_shutdown.max(pressed.unwrap_or(0));
         // Update the lease mode, because the target's VMM started with the current restart policy.
         self.update_lease(&name);
         self.set_vm_state(&name, VmState::Running, None);
@@ -307,7 +311,8 @@ impl Tx<'_> {
         if !disks.is_empty() {
             self.note_local_disks(&name);
         }
-        self.on_hand_over(&from, &to, &name);
+        let migration = self.known_migration(&commit.migration)?.clone();
+        self.on_hand_over(&migration);
         Ok(self.migration_response(&commit.migration, true))
     }
 

@@ -17,6 +17,7 @@ fn concerns_gateways(kind: &Kind, level: u32) -> bool {
         | Kind::HostUp(_)
         | Kind::RemoveHost(_)
         | Kind::DrainHost(_)
+        | Kind::AdvanceMaintenance(_)
         | Kind::AdoptHost(_) => true,
         Kind::NoteUnreachable(_) | Kind::ConfirmHostOff(_) | Kind::EndSwitchOff(_) => level >= WITNESSES,
         Kind::EndRecovery(_) => level >= NETWORK_OPTIONS,

@@ -373,6 +373,7 @@ impl Tx<'_> {
         self.end_restored_backup_tasks();
         self.end_restored_ceph_removals();
         self.withdraw_restored_clearance();
+        self.end_restored_maintenance();
         let names: Vec<String> = self.state.vms.keys().cloned().collect();
         for name in names {
             if self.state.restored_backup.is_some() {

@@ -31,6 +31,7 @@ impl Tx<'_> {
                 volume.unplaced = false;
             }
         }
+        self.cancel_returns(&request.vm, "");
         if moves.is_empty() {
             self.arrive(&request.vm, &host);
             return Ok(self.vm_response(&request.vm, true));

@@ -66,6 +66,9 @@ impl Tx<'_> {
         }
         self.create_variables(name, variables);
         self.store_spec(name, spec);
+        if let Some(pin) = asked.host.as_deref().filter(|pin| !pin.is_empty()) {
+            self.cancel_returns(name, pin);
+        }
         self.store_boot_disk(name, &asked.boot_disk);
         self.store_availability(name, asked.restart(), asked.priority);
         if let Some(mib) = target_mib {

@@ -472,6 +472,7 @@ impl Tx<'_> {
             ("vm.paused", "is paused")
         };
         self.vm_event(kind, name, format!("{name} {does} on {host}"));
+        self.on_new_run(name);
     }
 
     /// Handles a guest's reboot: the VM continues in a new run, regardless of its restart policy.
@@ -622,6 +623,7 @@ impl Tx<'_> {
         vm.ordered_start &= vm.desired_running && vm.state() == VmState::Unknown;
         vm.autostart_once = false;
         (vm.shutdown, vm.shutdowns, vm.force_after_ms) = (0, 0, 0);
+        vm.handed_over_shutdown = 0;
         vm.restarting = false;
         vm.seed = None;
         vm.run_boot_once = 0;

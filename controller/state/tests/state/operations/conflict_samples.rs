@@ -35,7 +35,7 @@ pub const INTERNAL: &str = "\
     ReportVolume ExpireOperation RecordImage ReportImageRemoval NoteClusterBackup AdvanceBackupPolicy
     ScheduleBackup StartBackupTask ReportBackupJob EndBackupTask EndDrain FailOverVm PlaceVm GatherVolumes
     DrainData NoteBackupStore AnnounceBackupProblems NoteCeph AdvanceCephGate RecordNotice RecordDelivery
-    TrimTrash";
+    TrimTrash AdvanceMaintenance ReportUpdates";
 /// Commands about controllers, certificates, lost hosts and cluster restores, none of which this cluster has.
 pub const ELSEWHERE: &str = "\
     AddController ForgetController SetAuthority RevokeCertificates RevokeController FenceHost ConfirmHostOff
@@ -91,6 +91,10 @@ fn firewall_policy(name: &str, vms: &str) -> v1::FirewallPolicy {
     message!(FirewallPolicy, name: name, vms: vms, inbound: v1::FirewallRules::default())
 }
 
+fn start_maintenance(anew: bool) -> Kind {
+    Kind::StartMaintenance(message!(StartMaintenance, asked: message!(StartMaintenanceRequest, anew: anew)))
+}
+
 /// vm1 runs on host1 with the volume `data`, a NIC with a port forward, and a balloon.
 pub fn cluster_at(level: u32, change: impl FnOnce(&mut VmSpec)) -> Cluster {
     let mut c = formed_at_level("prod", 1_000, level);
@@ -135,6 +139,8 @@ pub fn cluster() -> Cluster {
         create_volume("junk", "", MIB),
         delete_volume("junk"),
         take_disks("vm1", "old"),
+        start_maintenance(false),
+        Kind::PauseMaintenance(message!(PauseMaintenanceRequest)),
     ] {
         c.ok(kind);
     }
@@ -275,6 +281,12 @@ let found = message!(PoolVolume, pool: "default", name: "found", files: [message
         (cancel(id), Signals),
         (abort(id, "", drover_proto::Code::Cancelled), Signals),
         (Kind::RequestPostCopy(message!(RequestPostCopy, id: id)), Signals),
+        (start_maintenance(true), Signals),
+        (Kind::PauseMaintenance(message!(PauseMaintenanceRequest)), Signals),
+        (Kind::ResumeMaintenance(message!(ResumeMaintenanceRequest)), Signals),
+        (Kind::AbortMaintenance(message!(AbortMaintenanceRequest)), Signals),
+        (Kind::ReportMaintenanceCommand(message!(ReportMaintenanceCommandRequest)), Signals),
+        (Kind::SetMaintenanceSchedule(message!(SetMaintenanceScheduleRequest, schedule: message!(MaintenanceSchedule, time: "03:00"))), Configures),
         (create_network("more", 11, ""), Configures),
         (delete_network("side"), Configures),
         (Kind::SetNetwork(message!(SetNetworkRequest, name: "nat", isolate: true)), Configures),

@@ -1,0 +1,184 @@
+//! The commands of maintenance runs. `crate::maintenance` explains the steps, and has the rules.
+
+mod reports;
+mod runs;
+mod steps;
+
+use drover_proto::text::Text;
+use drover_proto::v1::{
+    CommandResponse, Host, MaintenanceHost, MaintenanceRun, MaintenanceState, MaintenanceStep, Reason,
+};
+use drover_proto::{ApiError, Code, text};
+
+use crate::apply::{Tx, bounded};
+use crate::hosts::host_name;
+use crate::maintenance::safety::is_left_by_run;
+use crate::state::State;
+
+impl State {
+    fn known_maintenance(&self) -> Result<&MaintenanceRun, ApiError> {
+        self.unfinished_maintenance().ok_or_else(|| {
+            let message =
+                "no maintenance run is in progress or paused; `ctl maintenance list` shows the earlier ones";
+            ApiError::new(Code::MaintenanceNotFound, message)
+        })
+    }
+
+    /// Refuses to give a host VMs while a run is updating or rebooting it.
+    pub(in crate::apply) fn check_not_being_updated(&self, name: &str) -> Result<(), ApiError> {
+        let Some((run, entry)) = (self.unfinished_maintenance()).and_then(|run| Some((run, run.host(name)?)))
+        else {
+            return Ok(());
+        };
+        let is_due = matches!(
+            entry.step(),
+            MaintenanceStep::Updating | MaintenanceStep::Rebooting
+        );
+        let has_lost_client = run.exec
+            && (run.client.is_empty() || run.reason.iter().any(|why| why.code == Code::ClientLost.as_str()));
+        let is_settling = run.exec && entry.step() == MaintenanceStep::Rebooting && entry.failure.is_none();
+        let is_ordered = entry.order.is_some() && !has_lost_client;
+        if !is_due || !(is_ordered || is_settling || run.state() == MaintenanceState::Running) {
+            return Ok(());
+        }
+        let message = format!(
+            "maintenance run {} is updating {name}, and may reboot it; wait for that, or run `ctl maintenance abort`",
+            run.number
+        );
+        Err(ApiError::new(Code::Maintenance, message).field("name"))
+    }
+}
+
+impl Tx<'_> {
+    /// The newest run, which the caller is about to change.
+    fn run_mut(&mut self) -> &mut MaintenanceRun {
+        let runs = &mut self.state.maintenance.runs;
+        let number = runs.last().map(|run| run.number);
+        let run = number.and_then(|number| runs.get_mut(&number));
+        let run = run.expect("the caller has checked that there is a run");
+        run.revision += 1;
+        if run.is_unfinished() {
+            run.changed_ms = self.now_ms;
+        }
+        run
+    }
+
+    fn entry_mut(&mut self, host: &str) -> &mut MaintenanceHost {
+        let entry = self.run_mut().hosts.iter_mut().find(|entry| entry.host == host);
+        entry.expect("the caller has checked that the run has the host")
+    }
+
+    /// Begins a step of the host, and withdraws the order of the previous one.
+    fn set_step(&mut self, host: &str, step: MaintenanceStep) -> &mut MaintenanceHost {
+        let now_ms = self.now_ms;
+        let entry = self.entry_mut(host);
+        entry.set_step(step);
+        (entry.step_since_ms, entry.order) = (now_ms, None);
+        (entry.waits_for, entry.waits_since_ms, entry.failure, entry.output) = Default::default();
+        if step.is_final() {
+            (entry.boot_id, entry.vms) = Default::default();
+        }
+        if step == MaintenanceStep::Done {
+            entry.had = Vec::new();
+        }
+        entry
+    }
+
+    /// Pauses the run. A later cause replaces only a user's pause, so that the first failure stays in view.
+    fn pause_run(&mut self, why: Reason) {
+        let why = self.stored(bounded(&why));
+        let run = self.run_mut();
+        if (run.reason.as_ref()).is_some_and(|known| known.code != Code::Cancelled.as_str()) {
+            return;
+        }
+        run.set_state(MaintenanceState::Paused);
+        run.reason = Some(why.clone());
+        let message = text![format!("maintenance run {} is paused: ", run.number), &why];
+        self.run_event("maintenance.paused", message);
+    }
+
+    /// Fails the host's step, withdraws its order, and pauses the run.
+    fn fail_host(&mut self, host: &str, why: &Reason, output: &str) {
+        let why = self.stored(bounded(why));
+        let entry = self.entry_mut(host);
+        (entry.order, entry.waits_for, entry.failure) = (None, None, Some(why.clone()));
+        output.clone_into(&mut entry.output);
+        self.pause_run(text![host, ": ", &why].into_reason(&why.code));
+    }
+
+    /// Ends the run, and reports its result in one event.
+    fn end_run_as(&mut self, state: MaintenanceState, why: Option<Reason>) {
+        let why = why.map(|why| self.stored(bounded(&why)));
+        let left = self.state.hosts().filter(|host| is_left_by_run(host));
+        let left: Vec<String> = left.map(|host| host_name(host).to_owned()).collect();
+        let run = self.run_mut();
+        run.set_state(state);
+        (run.reason, run.client, run.displaced_vms) = (why, String::new(), Vec::new());
+        for entry in &mut run.hosts {
+            (entry.order, entry.waits_for, entry.vms) = Default::default();
+            // The next run must not take a host that this one has broken for a healthy one.
+            if !left.contains(&entry.host) {
+                entry.had = Vec::new();
+            }
+        }
+        let cause = (run.reason.as_ref()).map_or_else(Text::default, |why| text!["; ", why]);
+        let message = text![run.summary(), cause];
+        self.run_event("maintenance.ended", message);
+    }
+
+    fn run_event(&mut self, kind: &str, message: impl Into<Text>) {
+        self.event(kind, format!("cluster/{}", self.state.cluster_id), message);
+    }
+
+    fn run_response(&self) -> CommandResponse {
+        CommandResponse {
+            maintenance_run: self.state.maintenance.runs.last().cloned().map(Box::new),
+            current: true,
+            ..CommandResponse::default()
+        }
+    }
+
+    /// Removes the cordon of a run, which a user is about to replace. No run lifts that one.
+    pub(super) fn take_cordon_from_run(&mut self, name: &str) {
+        let is_runs = |host: &Host| {
+            is_left_by_run(host) && host.cordon.iter().all(|cordon| cordon.requested_by == "leader")
+        };
+        if self.caller.starts_with("user/")
+            && self.state.host(name).is_some_and(is_runs)
+            && let Some(host) = self.state.hosts.get_mut(name)
+        {
+            host.cordon = None;
+        }
+    }
+
+    /// Records a VM that cannot return to a host of the run.
+    pub(super) fn note_staying_vm(&mut self, host: &str, vm: &str) {
+        let entry = self.state.unfinished_maintenance().and_then(|run| run.host(host));
+        if entry.is_some_and(|entry| entry.step().is_out()) {
+            steps::add_sorted(&mut self.entry_mut(host).stayed, [vm.to_owned()]);
+        }
+    }
+
+    /// Keeps a rotation from moving a VM that a user has placed.
+    pub(super) fn forget_displaced_vm(&mut self, vm: &str) {
+        let is_listed = |run: &MaintenanceRun| run.displaced_vms.iter().any(|name| name == vm);
+        if self.state.unfinished_maintenance().is_some_and(is_listed) {
+            self.run_mut().displaced_vms.retain(|name| name != vm);
+        }
+    }
+
+    /// Removes a deleted VM from the run, so that it leaves a new VM of this name alone.
+    pub(super) fn forget_maintained_vm(&mut self, vm: &str) {
+        self.forget_displaced_vm(vm);
+        let mut entries = self
+            .state
+            .unfinished_maintenance()
+            .into_iter()
+            .flat_map(|run| &run.hosts);
+        if entries.any(|entry| entry.vms.iter().any(|name| name == vm)) {
+            for entry in &mut self.run_mut().hosts {
+                entry.vms.retain(|name| name != vm);
+            }
+        }
+    }
+}
