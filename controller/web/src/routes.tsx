@@ -7,7 +7,6 @@ import { match, type Params } from "./lib/path";
 import { ConsolePage } from "./pages/console";
 import { HostPage } from "./pages/host/page";
 import { HostsPage } from "./pages/hosts";
-import { ChooseHostPage } from "./pages/maintenance/choose";
 import { MaintenancePage } from "./pages/maintenance/page";
 import { AccessPage } from "./pages/access/page";
 import { ActivityPage } from "./pages/activity/page";
@@ -51,6 +50,10 @@ const ClusterPage = lazy<object>(
   "The cluster page",
   async () => (await import("./pages/cluster/page")).ClusterPage,
 );
+const MaintenanceRunsPage = lazy<object>(
+  "The maintenance page",
+  async () => (await import("./pages/maintenance/runs/page")).MaintenanceRunsPage,
+);
 
 // Pages that create objects use URLs that cannot clash with an object's name.
 const ROUTES: readonly (readonly [pattern: string, page: (params: Params) => JSX.Element])[] = [
@@ -79,7 +82,7 @@ const ROUTES: readonly (readonly [pattern: string, page: (params: Params) => JSX
   ["/firewall", () => <FirewallPage />],
   ["/firewall/:policy", ({ policy = "" }) => <FirewallPolicyPage name={policy} />],
   ["/cluster", () => <ClusterPage />],
-  ["/maintenance", () => <ChooseHostPage />],
+  ["/maintenance", () => (seesCluster() ? <MaintenanceRunsPage /> : <MissingPage />)],
   ["/maintenance/:host", ({ host = "" }) => <MaintenancePage name={host} />],
   ["/operations", () => <OperationsPage />],
   ["/activity", () => <ActivityPage />],

@@ -1218,6 +1218,136 @@ export interface paths {
         patch?: never;
         trace?: never;
     };
+    "/api/v1/maintenance/abort": {
+        parameters: {
+            query?: never;
+            header?: never;
+            path?: never;
+            cookie?: never;
+        };
+        get?: never;
+        put?: never;
+        /**
+         * Abort the maintenance run
+         * @description A host that the run has drained stays cordoned. An installation that has begun continues.
+         */
+        post: operations["abort_maintenance"];
+        delete?: never;
+        options?: never;
+        head?: never;
+        patch?: never;
+        trace?: never;
+    };
+    "/api/v1/maintenance/pause": {
+        parameters: {
+            query?: never;
+            header?: never;
+            path?: never;
+            cookie?: never;
+        };
+        get?: never;
+        put?: never;
+        /**
+         * Pause the maintenance run
+         * @description No further drain, installation or reboot begins. Steps that have begun continue.
+         */
+        post: operations["pause_maintenance"];
+        delete?: never;
+        options?: never;
+        head?: never;
+        patch?: never;
+        trace?: never;
+    };
+    "/api/v1/maintenance/resume": {
+        parameters: {
+            query?: never;
+            header?: never;
+            path?: never;
+            cookie?: never;
+        };
+        get?: never;
+        put?: never;
+        /**
+         * Resume the paused maintenance run
+         * @description Its failed steps are repeated.
+         */
+        post: operations["resume_maintenance"];
+        delete?: never;
+        options?: never;
+        head?: never;
+        patch?: never;
+        trace?: never;
+    };
+    "/api/v1/maintenance/runs": {
+        parameters: {
+            query?: never;
+            header?: never;
+            path?: never;
+            cookie?: never;
+        };
+        /**
+         * List the last maintenance runs, newest first
+         * @description Only the newest one can be running or paused.
+         */
+        get: operations["list_maintenance_runs"];
+        put?: never;
+        /**
+         * Start a maintenance run that updates the hosts
+         * @description Each host that needs it is drained, installs its distribution's updates, and reboots if that is needed. The run continues
+         *     without the caller. There is one run at a time.
+         */
+        post: operations["start_maintenance"];
+        delete?: never;
+        options?: never;
+        head?: never;
+        patch?: never;
+        trace?: never;
+    };
+    "/api/v1/maintenance/runs/{run}": {
+        parameters: {
+            query?: never;
+            header?: never;
+            path: {
+                /** @description Number of the maintenance run */
+                run: string;
+            };
+            cookie?: never;
+        };
+        /** Get a maintenance run */
+        get: operations["get_maintenance_run"];
+        put?: never;
+        post?: never;
+        delete?: never;
+        options?: never;
+        head?: never;
+        patch?: never;
+        trace?: never;
+    };
+    "/api/v1/maintenance/schedule": {
+        parameters: {
+            query?: never;
+            header?: never;
+            path?: never;
+            cookie?: never;
+        };
+        /** Get the schedule of maintenance runs */
+        get: operations["get_maintenance_schedule"];
+        put?: never;
+        /**
+         * Set the schedule of maintenance runs
+         * @description A scheduled run skips the hosts that somebody has cordoned, and drains no host after its window.
+         */
+        post: operations["set_maintenance_schedule"];
+        /**
+         * Remove the schedule of maintenance runs
+         * @description A run that has started continues.
+         */
+        delete: operations["delete_maintenance_schedule"];
+        options?: never;
+        head?: never;
+        patch?: never;
+        trace?: never;
+    };
     "/api/v1/migrations": {
         parameters: {
             query?: never;
@@ -4237,15 +4367,19 @@ export interface components {
             started_ms: number;
             /** @description VMs that were migrated, were shut down, or cannot be migrated, sorted by name. */
             vms: components["schemas"]["DrainedVmView"][];
+            /** @description In the phase `moving`: why VMs that are not stuck have not begun to migrate, with the remedies. */
+            waits: components["schemas"]["ReasonView"][];
             /** @description Whether the drain also moves the volumes and snapshots in pools that only this host has. */
             with_data: boolean;
         };
         /** @description The result of a drain for one VM. */
         DrainedVmView: {
             reason: components["schemas"]["ReasonView"] | null;
+            /** @description Whether the guest was shut down for the drain, which has ended, and the VM does not run again yet. */
+            restarting: boolean;
             /** @description Whether the guest was shut down for the drain. */
             stopped: boolean;
-            /** @description Name of the host to which the VM was migrated; null if it was not migrated. */
+            /** @description Name of the host to which the VM was migrated, or on which it has started again; null if there is none yet. */
             to: string | null;
             /** @description Name of the VM. */
             vm: string;
@@ -4884,6 +5018,27 @@ export interface components {
          * @enum {string}
          */
         HostState: "up" | "down" | "unreachable" | "unspecified";
+        /** @description The updates that a host needs. */
+        HostUpdatesView: {
+            /** @description Whether a Ceph daemon still runs a program that has been replaced. A maintenance run reboots the host for that. */
+            ceph_restart_needed: boolean;
+            /**
+             * Format: int32
+             * @description Number of Drover's packages with a pending update; null if it is unknown.
+             */
+            drover_packages: number | null;
+            /** @description Release of the running kernel. */
+            kernel: string;
+            /**
+             * Format: int32
+             * @description Number of packages with a pending update, without Drover's own; null if it is unknown.
+             */
+            packages: number | null;
+            /** @description Reason why the numbers of packages are unknown; null if they are known. */
+            problem: string | null;
+            /** @description Whether a newer kernel is installed than the running one, or the distribution asks for a reboot. */
+            reboot_needed: boolean;
+        };
         /** @description A host. */
         HostView: {
             /**
@@ -5010,6 +5165,7 @@ export interface components {
             /** @description Whether the host can run guests whose TSC has another rate; null if not reported. */
             tsc_scaling: boolean | null;
             unreachable: components["schemas"]["ReasonView"] | null;
+            updates: components["schemas"]["HostUpdatesView"] | null;
             /**
              * Format: int64
              * @description Memory of the VMs on the host, including reservations for migrations, in MiB.
@@ -5273,6 +5429,196 @@ export interface components {
             /** @description Name of the user. */
             user: string;
         };
+        /** @description One host of a maintenance run. */
+        MaintenanceHostView: {
+            /**
+             * Format: int64
+             * @description Time at which the host's drain began, in Unix milliseconds; null if the host was not drained.
+             */
+            began_ms: number | null;
+            failure: components["schemas"]["ReasonView"] | null;
+            /** @description Name of the host. */
+            host: string;
+            /** @description Release of the host's kernel after the maintenance; null if it is unknown. */
+            new_kernel: string | null;
+            /** @description Release of the host's kernel before the maintenance; null if it is unknown. */
+            old_kernel: string | null;
+            /** @description End of the output of the update program or command that has failed; null if there is none. */
+            output: string | null;
+            /**
+             * Format: int32
+             * @description Number of packages that the host has updated. It is 0 in a run with `exec`.
+             */
+            packages: number;
+            /** @description Whether the host has rebooted since its drain. */
+            rebooted: boolean;
+            /** @description Current step of the host, or its last one in a run that has ended. */
+            step: components["schemas"]["MaintenanceStep"];
+            /**
+             * Format: int64
+             * @description Time at which the step began, in Unix milliseconds.
+             */
+            step_since_ms: number;
+            /** @description Human-readable description of the step or the result, such as `host1 is done: 12 packages updated, rebooted`. */
+            summary: string;
+            waits_for: components["schemas"]["ReasonView"] | null;
+        };
+        /**
+         * @description The options of a maintenance run.
+         * @example {
+         *       "rotate": true
+         *     }
+         */
+        MaintenanceOptions: {
+            /** @description Names of the hosts, in this order. Default: all hosts, those with a Ceph monitor first. */
+            hosts?: string[] | null;
+            /** @description Do not wait until Ceph can do without each host. The run may then stop all writes to Ceph. Default: `false`. */
+            ignore_ceph?: boolean | null;
+            /** @description Label that a host must have, such as `rack=a`. Cannot be combined with `hosts`. */
+            label?: string | null;
+            on_stuck?: components["schemas"]["OnStuck"] | null;
+            /**
+             * Format: int32
+             * @description Number of hosts at a time, 1 to 64. A host that runs a controller or Ceph is maintained alone. Default: 1.
+             */
+            parallel?: number | null;
+            /** @description Give each updated host the VMs of the next one, so that most VMs migrate only once. Default: `false`. */
+            rotate?: boolean | null;
+            /** @description Names of hosts that the run leaves alone. It goes on even if they are down or drained. */
+            skip?: string[] | null;
+            /**
+             * Format: int64
+             * @description Time limit of a download, an installation and a reboot, in milliseconds; at most a week. Default: 60 minutes.
+             */
+            timeout_ms?: number | null;
+            /** @description Also update Drover's own packages, on the controllers' machines first. Default: `false`. */
+            with_drover?: boolean | null;
+        };
+        /** @description The options of a maintenance run. */
+        MaintenanceOptionsView: {
+            /** @description Names of the hosts, in this order; empty for all hosts with `label`. */
+            hosts: string[];
+            /** @description Whether the drains end without asking Ceph. */
+            ignore_ceph: boolean;
+            /** @description Label that a host must have; null for any host. */
+            label: string | null;
+            /** @description Action for a VM that cannot be migrated. */
+            on_stuck: components["schemas"]["OnStuck"];
+            /**
+             * Format: int32
+             * @description Number of hosts at a time.
+             */
+            parallel: number;
+            /** @description Whether each updated host gets the VMs of the next one, instead of its own. */
+            rotate: boolean;
+            /** @description Names of the hosts that the run leaves alone. It goes on even if they are down or drained. */
+            skip: string[];
+            /**
+             * Format: int64
+             * @description Time limit of a download, an installation, a command and a reboot, in milliseconds.
+             */
+            timeout_ms: number;
+            /** @description Whether Drover's own packages are updated too. */
+            with_drover: boolean;
+        };
+        /** @description The options for resuming a maintenance run. */
+        MaintenanceResumption: {
+            /** @description Names of hosts that the run leaves as they are from now on. It goes on even if they are down or drained. */
+            skip?: string[] | null;
+        };
+        /** @description A maintenance run. */
+        MaintenanceRunView: {
+            /**
+             * Format: int64
+             * @description Time at which the run ended, in Unix milliseconds; null if it is running or paused.
+             */
+            ended_ms: number | null;
+            /** @description Whether `ctl maintenance run --exec` runs a command for each host. Otherwise the hosts update themselves. */
+            exec: boolean;
+            /** @description Hosts of the run, in its order. */
+            hosts: components["schemas"]["MaintenanceHostView"][];
+            /**
+             * Format: int64
+             * @description Number of the run.
+             */
+            number: number;
+            /** @description Options of the run. */
+            options: components["schemas"]["MaintenanceOptionsView"];
+            reason: components["schemas"]["ReasonView"] | null;
+            /** @description Human-readable commands that continue or end a paused run; null if the run is not paused. */
+            remedy: string | null;
+            /** @description Identity that started the run, such as `user/admin`, or `schedule`. */
+            requested_by: string;
+            /** @description Side effects of the request; only in the result of a change, and absent if there are none. */
+            side_effects?: components["schemas"]["SideEffectView"][];
+            /**
+             * Format: int64
+             * @description Time at which the run started, in Unix milliseconds.
+             */
+            started_ms: number;
+            /** @description Current state of the run. */
+            state: components["schemas"]["MaintenanceState"];
+            /** @description Human-readable description of the progress or the result. */
+            summary: string;
+            /** @description Names of the controllers whose machines have no agent, so that the run cannot patch them. */
+            unpatched_controllers: string[];
+            /**
+             * Format: int64
+             * @description Time after which no further host is drained, in Unix milliseconds; null if the run has no window.
+             */
+            window_end_ms: number | null;
+        };
+        /** @description The schedule that starts maintenance runs with updates. */
+        MaintenanceScheduleView: {
+            /** @description Days of the week, `mon` to `sun`; empty for every day. */
+            days: string[];
+            /**
+             * Format: int64
+             * @description Time of the next run, in Unix milliseconds; null if it is unknown.
+             */
+            next_run_ms: number | null;
+            /** @description Options of the runs. */
+            options: components["schemas"]["MaintenanceOptionsView"];
+            /** @description Time of day at which a run starts, such as `03:00`. */
+            time: string;
+            /** @description Time zone, such as `Europe/Berlin`. */
+            time_zone: string;
+            /**
+             * Format: int64
+             * @description Time after `time` in which a run may drain hosts, in milliseconds.
+             */
+            window_ms: number;
+        };
+        /**
+         * @description State of a maintenance run.
+         *
+         *     - `running`: The run is in progress.
+         *     - `paused`: No drain, installation, command or reboot begins until the run is resumed.
+         *     - `done`: Every host is done, needed nothing, or was skipped.
+         *     - `aborted`: A user or a restore of the cluster has ended the run.
+         *     - `expired`: The schedule's window closed before all hosts were done.
+         *     - `unspecified`: A value that this version does not know.
+         * @enum {string}
+         */
+        MaintenanceState: "running" | "paused" | "done" | "aborted" | "expired" | "unspecified";
+        /**
+         * @description Step of a host in a maintenance run.
+         *
+         *     - `queued`: The host waits for its turn to download its updates.
+         *     - `downloading`: The host downloads its updates.
+         *     - `ready`: The host waits for its turn to be drained.
+         *     - `draining`: The host's VMs are being migrated away.
+         *     - `updating`: The host installs its updates, or the run's client runs its command.
+         *     - `rebooting`: The run waits for the host's reboot.
+         *     - `verifying`: The run checks that the host has everything that it had before.
+         *     - `refilling`: The host gets VMs again.
+         *     - `done`: The host is healthy, and its VMs run.
+         *     - `up-to-date`: The host needed neither updates nor a reboot.
+         *     - `skipped`: The run has left the host alone.
+         *     - `unspecified`: A value that this version does not know.
+         * @enum {string}
+         */
+        MaintenanceStep: "queued" | "downloading" | "ready" | "draining" | "updating" | "rebooting" | "verifying" | "refilling" | "done" | "up-to-date" | "skipped" | "unspecified";
         /**
          * @description Role of a controller in the cluster.
          *
@@ -5740,6 +6086,30 @@ export interface components {
              * @default null
              */
             valid_ms?: number | null;
+        };
+        /**
+         * @description A schedule of maintenance runs. It replaces the previous one.
+         * @example {
+         *       "days": [
+         *         "sun"
+         *       ],
+         *       "time": "03:00",
+         *       "time_zone": "Europe/Berlin"
+         *     }
+         */
+        NewMaintenanceSchedule: {
+            /** @description Days of the week, `mon` to `sun`. Default, or empty: every day. */
+            days?: string[] | null;
+            options?: components["schemas"]["MaintenanceOptions"] | null;
+            /** @description Time of day at which a run starts, such as `03:00`. */
+            time: string;
+            /** @description Time zone, such as `Europe/Berlin`. Default: `UTC`. */
+            time_zone?: string | null;
+            /**
+             * Format: int64
+             * @description Time after `time` in which a run may drain hosts, in milliseconds; 1 minute to 7 days. Default: 4 hours.
+             */
+            window_ms?: number | null;
         };
         /**
          * @description A new migration. Downtime, bandwidth, throttle and post-copy default to the migration policy of the VM, and then to
@@ -6656,6 +7026,13 @@ export interface components {
             next_page: string | null;
         };
         /** @description One page of a list. */
+        Page_MaintenanceRunView: {
+            /** @description Items of this page, in the order of the list. */
+            items: components["schemas"]["MaintenanceRunView"][];
+            /** @description Value to pass as `page_token` for the next page; null if this is the last page. */
+            next_page: string | null;
+        };
+        /** @description One page of a list. */
         Page_MigrationView: {
             /** @description Items of this page, in the order of the list. */
             items: components["schemas"]["MigrationView"][];
@@ -7407,6 +7784,12 @@ export interface components {
             role: components["schemas"]["Role"];
             /** @description Label of the VMs to which the role is limited, such as `team=web`; null if it applies to the whole cluster. */
             vms: string | null;
+        };
+        /** @description The cluster's schedule of maintenance runs, if it has one. */
+        ScheduledMaintenanceView: {
+            schedule: components["schemas"]["MaintenanceScheduleView"] | null;
+            /** @description Side effects of the request; only in the result of a change, and absent if there are none. */
+            side_effects?: components["schemas"]["SideEffectView"][];
         };
         /**
          * @description Changes to the settings of the cluster. Absent fields stay unchanged.
@@ -10671,6 +11054,247 @@ export interface operations {
                 };
                 content: {
                     "application/json": components["schemas"]["Page_VmLoadView"];
+                };
+            };
+            default: components["responses"]["Refusal"];
+        };
+    };
+    abort_maintenance: {
+        parameters: {
+            query?: never;
+            header?: {
+                /** @description Client-chosen ID of this change, at most 120 characters. A retry with the same ID changes nothing and returns the first answer. */
+                "Idempotency-Key"?: components["parameters"]["IdempotencyKey"];
+                /** @description ETag from an earlier answer, or a list of them. The change is refused with status 412 if the object's configuration has changed since. */
+                "If-Match"?: components["parameters"]["IfMatch"];
+            };
+            path?: never;
+            cookie?: never;
+        };
+        requestBody?: never;
+        responses: {
+            /** @description Success */
+            200: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": components["schemas"]["MaintenanceRunView"];
+                };
+            };
+            default: components["responses"]["Refusal"];
+        };
+    };
+    pause_maintenance: {
+        parameters: {
+            query?: never;
+            header?: {
+                /** @description Client-chosen ID of this change, at most 120 characters. A retry with the same ID changes nothing and returns the first answer. */
+                "Idempotency-Key"?: components["parameters"]["IdempotencyKey"];
+                /** @description ETag from an earlier answer, or a list of them. The change is refused with status 412 if the object's configuration has changed since. */
+                "If-Match"?: components["parameters"]["IfMatch"];
+            };
+            path?: never;
+            cookie?: never;
+        };
+        requestBody?: never;
+        responses: {
+            /** @description Success */
+            200: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": components["schemas"]["MaintenanceRunView"];
+                };
+            };
+            default: components["responses"]["Refusal"];
+        };
+    };
+    resume_maintenance: {
+        parameters: {
+            query?: never;
+            header?: {
+                /** @description Client-chosen ID of this change, at most 120 characters. A retry with the same ID changes nothing and returns the first answer. */
+                "Idempotency-Key"?: components["parameters"]["IdempotencyKey"];
+                /** @description ETag from an earlier answer, or a list of them. The change is refused with status 412 if the object's configuration has changed since. */
+                "If-Match"?: components["parameters"]["IfMatch"];
+            };
+            path?: never;
+            cookie?: never;
+        };
+        requestBody?: {
+            content: {
+                "application/json": components["schemas"]["MaintenanceResumption"] | null;
+            };
+        };
+        responses: {
+            /** @description Success */
+            200: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": components["schemas"]["MaintenanceRunView"];
+                };
+            };
+            default: components["responses"]["Refusal"];
+        };
+    };
+    list_maintenance_runs: {
+        parameters: {
+            query?: {
+                /** @description Maximum number of items in a page, 1 to 1000. Default: 100. */
+                limit?: number;
+                /** @description Value of `next_page` from the previous page. */
+                page_token?: string;
+                /** @description Include every change accepted before this request. Otherwise the list may lag slightly. */
+                consistent?: boolean;
+            };
+            header?: never;
+            path?: never;
+            cookie?: never;
+        };
+        requestBody?: never;
+        responses: {
+            /** @description Success */
+            200: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": components["schemas"]["Page_MaintenanceRunView"];
+                };
+            };
+            default: components["responses"]["Refusal"];
+        };
+    };
+    start_maintenance: {
+        parameters: {
+            query?: never;
+            header?: {
+                /** @description Client-chosen ID of this change, at most 120 characters. A retry with the same ID changes nothing and returns the first answer. */
+                "Idempotency-Key"?: components["parameters"]["IdempotencyKey"];
+                /** @description ETag from an earlier answer, or a list of them. The change is refused with status 412 if the object's configuration has changed since. */
+                "If-Match"?: components["parameters"]["IfMatch"];
+            };
+            path?: never;
+            cookie?: never;
+        };
+        requestBody?: {
+            content: {
+                "application/json": components["schemas"]["MaintenanceOptions"] | null;
+            };
+        };
+        responses: {
+            /** @description Success */
+            200: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": components["schemas"]["MaintenanceRunView"];
+                };
+            };
+            default: components["responses"]["Refusal"];
+        };
+    };
+    get_maintenance_run: {
+        parameters: {
+            query?: never;
+            header?: never;
+            path: {
+                /** @description Number of the maintenance run */
+                run: string;
+            };
+            cookie?: never;
+        };
+        requestBody?: never;
+        responses: {
+            /** @description Success */
+            200: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": components["schemas"]["MaintenanceRunView"];
+                };
+            };
+            default: components["responses"]["Refusal"];
+        };
+    };
+    get_maintenance_schedule: {
+        parameters: {
+            query?: never;
+            header?: never;
+            path?: never;
+            cookie?: never;
+        };
+        requestBody?: never;
+        responses: {
+            /** @description Success */
+            200: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": components["schemas"]["ScheduledMaintenanceView"];
+                };
+            };
+            default: components["responses"]["Refusal"];
+        };
+    };
+    set_maintenance_schedule: {
+        parameters: {
+            query?: never;
+            header?: {
+                /** @description Client-chosen ID of this change, at most 120 characters. A retry with the same ID changes nothing and returns the first answer. */
+                "Idempotency-Key"?: components["parameters"]["IdempotencyKey"];
+                /** @description ETag from an earlier answer, or a list of them. The change is refused with status 412 if the object's configuration has changed since. */
+                "If-Match"?: components["parameters"]["IfMatch"];
+            };
+            path?: never;
+            cookie?: never;
+        };
+        requestBody: {
+            content: {
+                "application/json": components["schemas"]["NewMaintenanceSchedule"];
+            };
+        };
+        responses: {
+            /** @description Success */
+            200: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": components["schemas"]["ScheduledMaintenanceView"];
+                };
+            };
+            default: components["responses"]["Refusal"];
+        };
+    };
+    delete_maintenance_schedule: {
+        parameters: {
+            query?: never;
+            header?: {
+                /** @description Client-chosen ID of this change, at most 120 characters. A retry with the same ID changes nothing and returns the first answer. */
+                "Idempotency-Key"?: components["parameters"]["IdempotencyKey"];
+                /** @description ETag from an earlier answer, or a list of them. The change is refused with status 412 if the object's configuration has changed since. */
+                "If-Match"?: components["parameters"]["IfMatch"];
+            };
+            path?: never;
+            cookie?: never;
+        };
+        requestBody?: never;
+        responses: {
+            /** @description Success */
+            200: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": components["schemas"]["ScheduledMaintenanceView"];
                 };
             };
             default: components["responses"]["Refusal"];

@@ -17,6 +17,7 @@ import type {
   Host,
   HostChecks,
   Image,
+  MaintenanceRun,
   Migration,
   Network,
   NotifyTarget,
@@ -29,6 +30,7 @@ import type {
   ProblemList,
   Publication,
   Quota,
+  ScheduledMaintenance,
   Silence,
   Snapshot,
   Token,
@@ -76,6 +78,27 @@ export const drainPlan = (name: string, withData = false, stops = false): Source
     ["host/"],
     15_000,
   );
+
+/** The events of runs and of their schedule are about the cluster. Refresh with `touch("maintenance/")`. */
+const OF_MAINTENANCE = ["cluster/", "maintenance/"];
+
+export const maintenanceRuns: Source<MaintenanceRun[]> = list(
+  "/maintenance/runs",
+  {},
+  OF_MAINTENANCE,
+  15_000,
+);
+
+/** Polled often, because most steps of a run emit no events. */
+export const maintenanceRun = (number: number): Source<MaintenanceRun> =>
+  one("/maintenance/runs/{run}", { path: { run: String(number) } }, OF_MAINTENANCE, 2000);
+
+export const maintenanceSchedule: Source<ScheduledMaintenance> = one(
+  "/maintenance/schedule",
+  {},
+  OF_MAINTENANCE,
+  30_000,
+);
 
 export const vm = (name: string): Source<Vm> =>
   one("/vms/{vm}", { path: { vm: name } }, [`vm/${name}`], 5000);

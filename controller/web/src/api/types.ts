@@ -27,11 +27,20 @@ export type BalanceMove = Schemas["BalanceMoveView"];
 export type MemberRole = Schemas["MemberRole"];
 export type Host = Schemas["HostView"];
 export type HostChecks = Schemas["HostChecksView"];
+export type HostUpdates = Schemas["HostUpdatesView"];
 export type DrainPhase = Schemas["DrainPhase"];
 export type OnStuck = Schemas["OnStuck"];
 export type DrainedVm = Schemas["DrainedVmView"];
 export type DrainPlan = Schemas["DrainPlanView"];
 export type SideEffect = Schemas["SideEffectView"];
+
+export type MaintenanceRun = Schemas["MaintenanceRunView"];
+export type MaintenanceState = Schemas["MaintenanceState"];
+export type MaintenanceHost = Schemas["MaintenanceHostView"];
+export type MaintenanceStep = Schemas["MaintenanceStep"];
+export type MaintenanceOptions = Schemas["MaintenanceOptionsView"];
+export type MaintenanceSchedule = Schemas["MaintenanceScheduleView"];
+export type ScheduledMaintenance = Schemas["ScheduledMaintenanceView"];
 
 export type Vm = Schemas["VmView"];
 export type VmState = Schemas["VmState"];
@@ -112,4 +121,5 @@ export type VmChange = Schemas["VmChange"];
 export type NewVolume = Schemas["NewVolume"];
 export type NewNetwork = Schemas["NewNetwork"];
 export type NewMigration = Schemas["NewMigration"];
+export type NewMaintenanceSchedule = Schemas["NewMaintenanceSchedule"];
 export type MigrationPolicyChange = Schemas["MigrationPolicyChange"];

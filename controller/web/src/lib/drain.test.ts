@@ -7,6 +7,7 @@ const vm = (changes: Partial<DrainedVm>): DrainedVm => ({
   vm: "a",
   to: null,
   stopped: false,
+  restarting: false,
   reason: null,
   ...changes,
 });

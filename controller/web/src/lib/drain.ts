@@ -19,6 +19,11 @@ export function drainProgress(host: Pick<Host, "drain" | "vms">): DrainProgress 
   return { gone, stuck, left: host.vms, total: gone.length + host.vms };
 }
 
+/** The VMs that the drain has shut down, and that do not run again although it has ended. */
+export function restartingVms({ drain }: Pick<Host, "drain">): DrainedVm[] {
+  return drain?.vms.filter(({ restarting }) => restarting) ?? [];
+}
+
 /** Whether the host runs Ceph, and its drain does not ask Ceph. A reboot may then be unsafe. */
 export function ignoresCeph({ ceph, drain }: Pick<Host, "ceph" | "drain">): boolean {
   return ceph !== null && drain?.ignore_ceph === true;

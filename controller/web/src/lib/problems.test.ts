@@ -56,6 +56,7 @@ test.each([
   ["backup_store_failed", "store/s3", "/backups/stores"],
   ["ceph_disk_down", "osd/2", "/storage/ceph"],
   ["no_hosts", "cluster", "/add/host"],
+  ["maintenance_paused", "cluster", "/maintenance"],
   ["later_kind", "later/x", "/cluster"],
 ])("%s of %s leads to %s", (kind, subject, href) => {
   expect(matters(problem(kind, subject))).toMatchObject([{ href }]);

@@ -109,6 +109,7 @@ function pageOf(problem: Problem): string {
 
 function listPageOf(problem: Problem): string {
   if (problem.kind === "no_hosts") return "/add/host";
+  if (problem.kind === "maintenance_paused") return "/maintenance";
   return isOfVmBackups(problem) ? "/backups" : (PAGES[partsOf(problem.subject)[0]] ?? "/cluster");
 }
 

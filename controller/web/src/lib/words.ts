@@ -6,6 +6,10 @@ export function inWords(call: string): string {
   return words.map((word) => SHORT[word] ?? word).join(" ");
 }
 
+export function capitalized(text: string): string {
+  return text.charAt(0).toUpperCase() + text.slice(1);
+}
+
 /** Shortens `user/ada` to `ada`. Hosts and controllers keep their prefix. */
 export function callerName(caller: string): string {
   return caller.replace(/^user\//, "");

@@ -31,6 +31,7 @@ import { ceph } from "./ceph-fixtures";
 import { firewallPolicy, firewallStatus } from "./firewall-fixtures";
 import { checkQuery } from "./known-query";
 import { currentLoad, loadHistory } from "./load-fixtures";
+import { earlierRun, pausedRun, schedule, updates } from "./maintenance-fixtures";
 import { chatTarget, silence } from "./notify-fixtures";
 import { problems } from "./problem-fixtures";
 
@@ -114,20 +115,18 @@ export function host(name: string, changes: Partial<Host> = {}): Host {
     quarantined_ms: null,
     cordon: null,
     drain: null,
+    updates: updates(),
     registered_ms: now - 40 * 86_400_000,
     changed_ms: now - 3_600_000,
     ...changes,
   };
 }
 
-export const hosts: Host[] = [
-  host("host1"),
-  host("host2", { vms: 19, used_memory_mib: 238 * 1024, used_vcpus: 71, labels: ["rack=a", "tier=gold"] }),
-  host("host3", {
+export function drainedHost(name: string, changes: Partial<Host["drain"]> = {}): Host {
+  return host(name, {
     vms: 0,
     used_memory_mib: 0,
     used_vcpus: 0,
-    labels: ["rack=b"],
     cordon: { reason: "new fans", requested_by: "user/ada", since_ms: now - 500_000 },
     drain: {
       phase: "empty",
@@ -144,12 +143,26 @@ export const hosts: Host[] = [
       requested_by: "user/ada",
       reason: null,
       vms: [
-        { vm: "web-003", to: "host1", stopped: false, reason: null },
-        { vm: "db-001", to: "host2", stopped: false, reason: null },
+        { vm: "web-003", to: "host1", stopped: false, restarting: false, reason: null },
+        { vm: "db-001", to: "host2", stopped: false, restarting: false, reason: null },
       ],
+      waits: [],
+      ...changes,
     },
+  });
+}
+
+export const hosts: Host[] = [
+  host("host1"),
+  host("host2", {
+    vms: 19,
+    used_memory_mib: 238 * 1024,
+    used_vcpus: 71,
+    labels: ["rack=a", "tier=gold"],
+    updates: updates({ packages: 12, reboot_needed: true }),
   }),
-  host("host4", { state: "down", vms: 3, labels: ["rack=b"], changed_ms: now - 140_000 }),
+  { ...drainedHost("host3"), labels: ["rack=b"] },
+  host("host4", { state: "down", vms: 3, labels: ["rack=b"], changed_ms: now - 140_000, updates: null }),
 ];
 
 const STATES = [
@@ -994,6 +1007,9 @@ export async function serve(
         reason: "host2 has 93 % of its memory in use",
       })),
     ),
+    "/maintenance/runs": list([pausedRun, earlierRun]),
+    "/maintenance/runs/7": pausedRun,
+    "/maintenance/schedule": { schedule },
     "/users": list(users),
     "/tokens": list(tokens),
     "/quotas": list([

@@ -8,9 +8,11 @@ import { backupPolicies, backupStores } from "../../api/sources";
 import type { BackupPolicy, FreezePolicy } from "../../api/types";
 import { PERIODS, retentionForm, retentionOf, retentionText } from "../../lib/backups";
 import { listed } from "../../lib/labels";
+import { daysForm, daysOf, daysProblem } from "../../lib/weekdays";
 import { Confirm } from "../../parts/dialogs/confirm";
 import { FormDialog } from "../../parts/dialogs/dialog";
 import { DialogButton } from "../../parts/dialogs/dialog-button";
+import { DaysField } from "../../parts/forms/days-field";
 import { byField, useEdit } from "../../parts/forms/edit";
 import { Check, Choice, NameField, TextField } from "../../parts/forms/field";
 import { Folded } from "../../parts/layout/folded";
@@ -19,7 +21,7 @@ import { LiveTable } from "../../parts/tables/live-table";
 import { Panel } from "../../parts/layout/panel";
 import { SelectedVms } from "../../parts/cluster/policy-notes";
 import { Ago } from "../../parts/text/time";
-import { DaysField, RetentionField, WEEKDAYS } from "./policy-fields";
+import { RetentionField } from "./policy-fields";
 
 const FREEZING: readonly (readonly [FreezePolicy, string])[] = [
   ["auto", "if the guest agent can"],
@@ -116,7 +118,7 @@ function valuesOf(policy: BackupPolicy | null, stores: string[]) {
     store: policy?.store ?? stores[0] ?? "",
     labels: policy?.labels ?? [],
     times: policy?.times.join(", ") ?? "02:00",
-    days: policy?.days.length ? policy.days : WEEKDAYS,
+    days: daysForm(policy?.days),
     timeZone: policy?.time_zone ?? "UTC",
     keep: retentionForm(policy?.keep ?? { daily: 7, monthly: 12 }),
     freeze: policy?.freeze ?? "auto",
@@ -133,7 +135,7 @@ function bodyOf(values: ReturnType<typeof valuesOf>) {
     store: values.store,
     labels: values.labels,
     times: listed(values.times),
-    days: values.days.length === WEEKDAYS.length ? [] : values.days,
+    days: daysOf(values.days),
     time_zone: values.timeZone,
     // The counts replace each other as a whole. With all of them, any two edits of the retention conflict.
     keep: { ...NOTHING_KEPT, ...retentionOf(values.keep) },
@@ -166,7 +168,7 @@ function PolicyDialog({ policy, stores, onClose }: PolicyDialogProps) {
     <FormDialog
       title={policy ? `Policy ${policy.name}` : "New backup policy"}
       submit="Save"
-      why={values.days.length === 0 ? "Choose at least one day" : keep ? null : "Keep at least one backup"}
+      why={daysProblem(values.days) ?? (keep ? null : "Keep at least one backup")}
       onSubmit={submit}
       onClose={onClose}
     >

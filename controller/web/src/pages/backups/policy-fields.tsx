@@ -1,30 +1,10 @@
-// The weekdays and the retention of a backup policy.
+// The retention of a backup policy.
 
 import "./policy-fields.css";
 
 import { PERIODS, type RetentionForm } from "../../lib/backups";
-import { Check, TextField } from "../../parts/forms/field";
-
-export const WEEKDAYS = ["mon", "tue", "wed", "thu", "fri", "sat", "sun"];
-
-const capitalized = (word: string) => word.charAt(0).toUpperCase() + word.slice(1);
-
-export function DaysField({ value, onValue }: { value: string[]; onValue: (days: string[]) => void }) {
-  const set = (day: string, isOn: boolean) =>
-    onValue(WEEKDAYS.filter((each) => (each === day ? isOn : value.includes(each))));
-  return (
-    <fieldset class="group">
-      <legend>Days</legend>
-      <div class="row">
-        {WEEKDAYS.map((day) => (
-          <Check key={day} checked={value.includes(day)} onValue={(isOn) => set(day, isOn)}>
-            {capitalized(day)}
-          </Check>
-        ))}
-      </div>
-    </fieldset>
-  );
-}
+import { capitalized } from "../../lib/words";
+import { TextField } from "../../parts/forms/field";
 
 export function RetentionField({
   value,

@@ -9,6 +9,7 @@ import { counted, mib } from "../../lib/format";
 import { addresses } from "../../lib/links";
 import { at, withQuery } from "../../lib/path";
 import { hostState, vmState } from "../../lib/states";
+import { updatesText } from "../../lib/updates";
 import { LoadCharts } from "../../parts/load/load-charts";
 import { Loaded } from "../../parts/feedback/loaded";
 import { Meter, SpaceMeter } from "../../parts/feedback/meter";
@@ -183,7 +184,7 @@ function NetworksPanel({ host }: { host: Host }) {
 }
 
 function SoftwarePanel({ host }: { host: Host }) {
-  const { certificate_until_s, tsc_khz } = host;
+  const { certificate_until_s, tsc_khz, updates } = host;
   const scaling = host.tsc_scaling ? "with" : "without";
   return (
     <Panel title="Software">
@@ -191,6 +192,10 @@ function SoftwarePanel({ host }: { host: Host }) {
         facts={[
           ["Agent", host.version],
           ["VMM", host.vmm?.version ?? "unknown"],
+          ["Kernel", updates?.kernel],
+          ["Pending updates", updatesText(updates)],
+          ["Update check", updates?.problem],
+          ["Ceph", updates?.ceph_restart_needed && "its daemons need a restart"],
           ["Device model", host.device_model],
           ["TSC rate", tsc_khz !== null && `${tsc_khz} kHz, ${scaling} scaling`],
           ["Firmware", host.firmware.join(", ").toUpperCase() || "none; install ovmf and seabios"],

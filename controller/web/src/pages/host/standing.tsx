@@ -3,6 +3,7 @@
 import type { Host } from "../../api/types";
 import { at } from "../../lib/path";
 import { callerName } from "../../lib/words";
+import { DrainWaits, RestartingVms } from "../../parts/cluster/drain-notes";
 import { Because, Notice } from "../../parts/feedback/notice";
 import { Ago } from "../../parts/text/time";
 
@@ -65,6 +66,8 @@ export function Standing({ host }: { host: Host }) {
           ) : (
             "VMs are migrating back to this host."
           )}
+          <DrainWaits host={host} />
+          <RestartingVms host={host} />
         </Notice>
       )}
       {findings.map(

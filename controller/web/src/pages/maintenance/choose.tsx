@@ -1,4 +1,4 @@
-// The page for choosing a host for maintenance.
+// The list for choosing one host to maintain by hand.
 
 import { useLive } from "../../api/live";
 import { hosts } from "../../api/sources";
@@ -7,59 +7,56 @@ import { at } from "../../lib/path";
 import { hostState } from "../../lib/states";
 import { ButtonLink } from "../../parts/buttons/button-link";
 import { Loaded } from "../../parts/feedback/loaded";
-import { Page } from "../../parts/layout/page";
 import { Panel } from "../../parts/layout/panel";
 import { Status } from "../../parts/feedback/status";
 import { Name } from "../../parts/text/unbroken";
 
-export function ChooseHostPage() {
+export function ChooseHostPanel() {
   const live = useLive(hosts);
   return (
-    <Page title="Maintenance">
-      <p>
+    <Panel title="Maintain one host" flush>
+      <p class="inside">
         Before you restart or repair a host, its VMs are live-migrated to other hosts. Afterwards they migrate
         back.
       </p>
-      <Panel title="Choose a host" flush>
-        <Loaded live={live}>
-          {(all) =>
-            all.length === 0 ? (
-              <p class="nothing">The cluster has no hosts.</p>
-            ) : (
-              <table>
-                <tbody>
-                  {all.map((host) => {
-                    const { tone, word } = hostState(host);
-                    const isBegun = host.drain !== null;
-                    return (
-                      <tr key={host.name}>
-                        <th class="wrap">
-                          <Name>{host.name}</Name>
-                        </th>
-                        <td>
-                          <Status tone={tone}>{word}</Status>
-                        </td>
-                        <td class="wide">{counted(host.vms, "VM")}</td>
-                        <td class="number">
-                          <ButtonLink
-                            little
-                            look={isBegun ? "main" : undefined}
-                            href={at`/maintenance/${host.name}`}
-                            why={host.state === "up" ? null : `The host is ${host.state}`}
-                          >
-                            {isBegun ? "Continue" : "See the plan"}
-                            <span class="for-readers"> for {host.name}</span>
-                          </ButtonLink>
-                        </td>
-                      </tr>
-                    );
-                  })}
-                </tbody>
-              </table>
-            )
-          }
-        </Loaded>
-      </Panel>
-    </Page>
+      <Loaded live={live}>
+        {(all) =>
+          all.length === 0 ? (
+            <p class="nothing">The cluster has no hosts.</p>
+          ) : (
+            <table>
+              <tbody>
+                {all.map((host) => {
+                  const { tone, word } = hostState(host);
+                  const isBegun = host.drain !== null;
+                  return (
+                    <tr key={host.name}>
+                      <th class="wrap">
+                        <Name>{host.name}</Name>
+                      </th>
+                      <td>
+                        <Status tone={tone}>{word}</Status>
+                      </td>
+                      <td class="wide">{counted(host.vms, "VM")}</td>
+                      <td class="number">
+                        <ButtonLink
+                          little
+                          look={isBegun ? "main" : undefined}
+                          href={at`/maintenance/${host.name}`}
+                          why={host.state === "up" ? null : `The host is ${host.state}`}
+                        >
+                          {isBegun ? "Continue" : "See the plan"}
+                          <span class="for-readers"> for {host.name}</span>
+                        </ButtonLink>
+                      </td>
+                    </tr>
+                  );
+                })}
+              </tbody>
+            </table>
+          )
+        }
+      </Loaded>
+    </Panel>
   );
 }

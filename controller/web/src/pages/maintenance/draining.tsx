@@ -11,6 +11,7 @@ import { at } from "../../lib/path";
 import { hasEnded } from "../../lib/states";
 import { useAction } from "../../parts/feedback/action";
 import { Button } from "../../parts/buttons/button";
+import { DrainWaits } from "../../parts/cluster/drain-notes";
 import { Meter } from "../../parts/feedback/meter";
 import { MigrationTable } from "../../parts/vms/migration-table";
 import { Panel } from "../../parts/layout/panel";
@@ -64,6 +65,7 @@ export function DrainingStep({ host }: { host: Host }) {
               Started <Ago ms={drain.started_ms} />, deadline <Ago ms={drain.deadline_ms} />.
             </p>
           )}
+          <DrainWaits host={host} />
           {isLeaving && drain.with_data && <DataLeft name={name} />}
           {drain?.data_obstacle && <p class="text-warn">{unbroken(drain.data_obstacle.message)}</p>}
           {drain?.ceph_obstacle && <p class="text-warn">{unbroken(drain.ceph_obstacle.message)}</p>}
@@ -104,7 +106,7 @@ export function DrainingStep({ host }: { host: Host }) {
                     <a href={at`/vms/${vm}`}>{vm}</a>
                   </th>
                   <td class="wrap">
-                    {stopped ? (
+                    {stopped && to === null ? (
                       <Status tone="off">shut down</Status>
                     ) : (
                       <Status tone="good">{`on ${to ?? ""}`}</Status>

@@ -3,7 +3,7 @@
 import "./maintenance.css";
 
 import { useLive } from "../../api/live";
-import { host as hostSource } from "../../api/sources";
+import { host as hostSource, maintenanceRuns } from "../../api/sources";
 import type { Host } from "../../api/types";
 import { ignoresCeph, type Step, stepOf } from "../../lib/drain";
 import { hostState } from "../../lib/states";
@@ -23,6 +23,7 @@ const STEPS: readonly (readonly [Step, string])[] = [
 
 export function MaintenancePage({ name }: { name: string }) {
   const live = useLive(hostSource(name));
+  const run = useLive(maintenanceRuns).value?.find(({ state }) => state === "running");
   const state = live.value && hostState(live.value);
   return (
     <Page
@@ -34,12 +35,19 @@ export function MaintenancePage({ name }: { name: string }) {
         {state && `${name} is ${state.word}`}
       </p>
       <Loaded live={live}>
-        {(host) => (
-          <>
-            <Steps host={host} />
-            <CurrentStep host={host} />
-          </>
-        )}
+        {(host) =>
+          run && host.cordon?.requested_by === "leader" ? (
+            <p>
+              <a href="/maintenance">Maintenance run {run.number}</a> is updating {name}, and brings its VMs
+              back. Do not switch the host off.
+            </p>
+          ) : (
+            <>
+              <Steps host={host} />
+              <CurrentStep host={host} />
+            </>
+          )
+        }
       </Loaded>
     </Page>
   );

@@ -11,6 +11,7 @@ import { bytes, counted, micros, millis } from "../../lib/format";
 import { at } from "../../lib/path";
 import { useAction } from "../../parts/feedback/action";
 import { Button } from "../../parts/buttons/button";
+import { RestartingVms } from "../../parts/cluster/drain-notes";
 import { Check, Choice, TextField } from "../../parts/forms/field";
 import { Loaded } from "../../parts/feedback/loaded";
 import { Because, Notice, Problem } from "../../parts/feedback/notice";
@@ -113,7 +114,7 @@ export function PlanStep({ host }: { host: Host }) {
 function EarlierDrain({ host }: { host: Host }) {
   const { drain } = host;
   if (!drain) return null;
-  const stuck = drain.vms.filter(({ reason }) => reason !== null);
+  const stuck = drain.vms.filter(({ reason, restarting }) => reason !== null && !restarting);
   return (
     <Notice tone="warn" actions={<RestoreButtons host={host} />}>
       The last drain {drain.phase === "failed" ? "failed" : "was aborted"}
@@ -130,6 +131,7 @@ function EarlierDrain({ host }: { host: Host }) {
           </li>
         ))}
       </ul>
+      <RestartingVms host={host} />
     </Notice>
   );
 }

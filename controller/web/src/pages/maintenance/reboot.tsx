@@ -3,11 +3,12 @@ import { useLive } from "../../api/live";
 import { forbidden } from "../../api/session";
 import { clusterStatus } from "../../api/sources";
 import type { Host } from "../../api/types";
-import { ignoresCeph } from "../../lib/drain";
+import { ignoresCeph, restartingVms } from "../../lib/drain";
 import { counted } from "../../lib/format";
 import { callerName } from "../../lib/words";
 import { useAction } from "../../parts/feedback/action";
 import { Button } from "../../parts/buttons/button";
+import { RestartingVms } from "../../parts/cluster/drain-notes";
 import { SideEffectList } from "../../parts/feedback/side-effects";
 import { Ago } from "../../parts/text/time";
 import { RestoreButtons } from "./restore";
@@ -26,9 +27,11 @@ export function RebootStep({ host }: { host: Host }) {
   const isRisky = ignoresCeph(host);
   const verdict = isRisky ? "Ceph was not asked" : "safe to reboot";
   const title = state === "up" ? `${name} ${condition}: ${verdict}` : `${name} ${whileOff}`;
+  const off = restartingVms(host).length;
+  const caveat = off > 0 ? `, but ${counted(off, "VM is", "VMs are")} not running` : "";
   return (
-    <section class={isRisky ? "safe risky" : "safe"} aria-labelledby="safe">
-      <h2 id="safe">{title}</h2>
+    <section class={isRisky || off > 0 ? "safe risky" : "safe"} aria-labelledby="safe">
+      <h2 id="safe">{title + caveat}</h2>
       <p>
         The host runs no VMs and accepts no new ones
         {cordon && (
@@ -40,6 +43,7 @@ export function RebootStep({ host }: { host: Host }) {
         . {state === "up" ? "When you have finished, restore it." : "Once it is up again, restore it."}
       </p>
       {isRisky && <strong>Writes to Ceph may stop while {name} is off.</strong>}
+      <RestartingVms host={host} />
       {drain?.gateway_warning && (
         <p>
           <strong>Warning:</strong> {drain.gateway_warning}.

@@ -2,6 +2,7 @@ import type { Host } from "../../api/types";
 import { counted, mib } from "../../lib/format";
 import { at } from "../../lib/path";
 import { hostState } from "../../lib/states";
+import { updatesText } from "../../lib/updates";
 import { HostLoad } from "../load/load-columns";
 import { Meter } from "../feedback/meter";
 import { Status } from "../feedback/status";
@@ -27,6 +28,7 @@ export function HostTable({ hosts }: { hosts: Host[] }) {
           <th>Memory</th>
           <th class="wide">Labels</th>
           <th class="wide">Version</th>
+          <th class="wide">Updates</th>
         </tr>
       </thead>
       <tbody>
@@ -60,6 +62,7 @@ export function HostTable({ hosts }: { hosts: Host[] }) {
               </td>
               <td class="wide wrap">{host.labels.join(", ")}</td>
               <td class="wide nowrap">{host.version}</td>
+              <td class="wide">{updatesText(host.updates)}</td>
             </tr>
           );
         })}
