@@ -17,7 +17,7 @@ use crate::tool::{ROOT, ask, command, typed};
 use crate::{Outcome, web};
 
 /// The benchmarks and their options, each with a value. Their values are judged by the programs that measure.
-const BENCHMARKS: [(&str, &[&str]); 14] = [
+const BENCHMARKS: [(&str, &[&str]); 15] = [
     ("api", &["--json", "--runs"]),
     (
         "backup",
@@ -46,6 +46,7 @@ const BENCHMARKS: [(&str, &[&str]); 14] = [
             "--binaries",
         ],
     ),
+    ("maintenance", &["--json", "--runs", "--baseline", "--binaries"]),
     (
         "migration",
         &[
@@ -94,7 +95,7 @@ const BENCHMARKS: [(&str, &[&str]); 14] = [
 ];
 
 const USAGE: &str = "\
-usage: cargo xtask bench migration|engine|storage|backup|failover|drain|api|scale|vmm|disk|net|limits|firewall|firmware [options]
+usage: cargo xtask bench migration|engine|storage|backup|failover|drain|maintenance|api|scale|vmm|disk|net|limits|firewall|firmware [options]
 
   migration        one guest moved by us and by QEMU in turns, beside a plain TCP copy; and our blackout with 128 vCPUs
                    (idle-128vcpu) and with 1 TiB (sparse-1T), beside a small guest's
@@ -113,6 +114,8 @@ usage: cargo xtask bench migration|engine|storage|backup|failover|drain|api|scal
                    with Ceph on the hosts and no guests: power cuts (ceph-power-cut), a maintenance run (ceph-maintenance), and
                    ten minutes of overload (ceph-overload); these need no KVM with --binaries target/chaos-bin
   drain            a host with 10 writing guests that is emptied, beside their migrations one by one
+  maintenance      migrations per VM, and the time per host outside migrations and reboots, in runs with --update and --rotate on
+                   three hosts; migrations per VM with --rotate on 10 simulated hosts
   api              reads of the REST interface with 1,000 VMs, alone and beside 200 event streams
   scale            three controllers with simulated hosts of 20 VMs each, and their witnesses (rows idle, change, reads, steady,
                    witness_idle, dead_host, failover, notify, leader_killed, all_restarted, all_away); needs neither root nor KVM
@@ -136,9 +139,10 @@ usage: cargo xtask bench migration|engine|storage|backup|failover|drain|api|scal
                    backup: guests with tracking and without, 5 by default
   --pictures DIR   migration: draws a picture a workload and the chart ratios.svg into this folder
   --qemu PROGRAM   migration, storage, disk, net: the QEMU to compare with; by default 10 or newer, on Debian 12 from backports
-  --binaries DIR   storage, backup, failover, disk, net, limits, firewall, scale: measures the daemons and ctl in this folder,
-                   instead of a release build
+  --binaries DIR   storage, backup, failover, maintenance, disk, net, limits, firewall, scale: measures the daemons and ctl in
+                   this folder, instead of a release build
   --baseline DIR   failover: the daemons and ctl of the side without witnesses; by default the measured ones;
+                   maintenance: adds a run with --exec by the daemons and ctl there;
                    vmm: compares a default VM's start, memory and blackout with the drover-vmm there, instead of QEMU
   --peer NAME      migration: QEMU's configuration, such as multifd; by default the fastest for each workload; none: only Drover;
                    disk: io_uring, native or threads, followed by -4 for four iothreads; by default the fastest for each row
@@ -157,8 +161,8 @@ usage: cargo xtask bench migration|engine|storage|backup|failover|drain|api|scal
                    scale: time without a message that ends the row notify, 400 by default
   --seconds N      scale: length of the steady load, 600 by default; failover: of every outage or overload; disk: of a run, 2;
                    backup: of the outage, 300
-  --runs N         the others: runs of each side a row, or hosts that die, 5 by default; firewall, firmware, storage: 3;
-                   backup, limits: 1; engine: 9";
+  --runs N         the others: runs of each side a row, or hosts that die, 5 by default; firewall, firmware, maintenance,
+                   storage: 3; backup, limits: 1; engine: 9";
 
 /// Runs the benchmark with `words` behind `bench`; returns only if it cannot be started.
 pub fn run(words: &[&str]) -> Outcome<()> {
@@ -198,7 +202,7 @@ pub fn run(words: &[&str]) -> Outcome<()> {
     let iso = of_firmware.then(build_grub_iso).transpose()?;
     let peer = needs_qemu(words[0], &options).then(qemu::recent).transpose()?;
     let program = build_bench()?;
-    let of_cluster = ["migration", "storage", "failover", "drain", "api"].contains(&words[0]);
+    let of_cluster = ["migration", "storage", "failover", "drain", "maintenance", "api"].contains(&words[0]);
     let mut bench = Command::new(program);
     bench.args(words);
     // The packages for the rows with Ceph contain the probe. The firewall benchmark always takes the option.

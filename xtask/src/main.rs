@@ -37,6 +37,7 @@ usage: cargo xtask <command>
   bench backup         backups and restores beside restic and QEMU, and the cost of changed-block tracking
   bench failover       how long VMs are down after the loss of a host, and whether outages freeze them
   bench drain          how long it takes to empty a host
+  bench maintenance    how often a maintenance run migrates each VM, and its overhead for each host
   bench api            how long REST reads take with many VMs and open event streams
   bench scale          three controllers with 1,000 simulated hosts and 20,000 VMs
   bench firmware       how long firmware takes to GRUB beside QEMU, and the blackout of a VM with a watched screen

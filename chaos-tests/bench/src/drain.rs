@@ -7,17 +7,14 @@ use anyhow::{Result, ensure};
 use drover_chaos_cluster::client::probe_spec;
 use drover_chaos_cluster::cluster::{HOSTS, host_name};
 use drover_chaos_cluster::{Cluster, Console, Settings, await_some};
-use drover_proto::v1::command::Kind;
-use drover_proto::v1::{
-    Blackout, Command, CreateVm, DrainPhase, HostCapacity, HostSpec, Image, MigrationPhase, OnStuck, PlaceVm,
-    VmSpec,
-};
+use drover_proto::v1::{Blackout, Command, DrainPhase, MigrationPhase, OnStuck};
 use drover_state::State;
 use serde::Serialize;
 
 use crate::many::{millis, to_error, vm_name};
 use crate::options::ClusterOptions;
 use crate::prefault::touch_memory;
+use crate::records::{place_vm, register_host};
 use crate::sync_probe::SyncProbe;
 use crate::{blackout_parts, table};
 
@@ -179,41 +176,9 @@ fn plan() -> Result<Duration> {
         };
         drover_state::into_result(drover_state::apply(&mut state, &command).0).map_err(to_error)
     };
-    for number in 0..HOSTS {
-        let image = Image {
-            name: "probe".into(),
-            kind: "elf-pvh".into(),
-            ..Image::default()
-        };
-        apply(Kind::RegisterHost(HostSpec {
-            name: host_name(number),
-            agent_addr: "127.0.0.1:1".into(),
-            migration_ip: "127.0.0.1".into(),
-            capacity: Some(HostCapacity {
-                cpus: 128,
-                memory_mib: 1 << 20,
-            }),
-            images: vec![image],
-            ..HostSpec::default()
-        }))?;
-    }
-    for name in (0..PLANNED).map(|number| format!("vm{number}")) {
-        let spec = VmSpec {
-            name: name.clone(),
-            vcpus: 1,
-            memory_mib: 1024,
-            kernel: "probe".into(),
-            ..VmSpec::default()
-        };
-        apply(Kind::CreateVm(CreateVm {
-            spec: Some(spec),
-            start: true,
-        }))?;
-        apply(Kind::PlaceVm(PlaceVm {
-            vm: name,
-            host: host_name(0),
-            expected_epoch: 0,
-        }))?;
+    let vms = (0..PLANNED).flat_map(|number| place_vm(&format!("vm{number}"), 0));
+    for kind in (0..HOSTS).map(register_host).chain(vms) {
+        apply(kind)?;
     }
     let began = Instant::now();
     let plan = drover_state::drain::plan(&state, &host_name(0)).map_err(to_error)?;

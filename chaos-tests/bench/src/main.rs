@@ -1,6 +1,6 @@
 //! `cargo xtask bench`: what we cost beside QEMU, of one guest in turns.
 //!
-//! `vmm`, `disk`, `net` and `firmware` are of one VM on this machine (`beside`), `failover` of a cluster that loses a host, `drain` of one whose host is emptied, `api` of its REST interface, `storage` of its disks, `backup` of one VM's backups. The rest is of `migration`: one guest, moved by us and by QEMU over the same
+//! `vmm`, `disk`, `net` and `firmware` are of one VM on this machine (`beside`), `failover` of a cluster that loses a host, `drain` of one whose host is emptied, `maintenance` of one whose hosts are updated, `api` of its REST interface, `storage` of its disks, `backup` of one VM's backups. The rest is of `migration`: one guest, moved by us and by QEMU over the same
 //! links, and what it cost.
 //!
 //! ```text
@@ -38,6 +38,7 @@ mod host;
 mod interleave;
 mod interrupt;
 mod limits;
+mod maintenance;
 mod many;
 mod meter;
 mod migration;
@@ -50,6 +51,7 @@ mod picture;
 mod prefault;
 mod qemu;
 mod qmp;
+mod records;
 mod report;
 mod result;
 mod slow_storage;
@@ -120,6 +122,8 @@ enum Benchmark {
     Backup(backup::Arguments),
     /// A host with 10 VMs that is emptied
     Drain(drain::Arguments),
+    /// The migrations and the overhead of a maintenance run that reboots every host
+    Maintenance(maintenance::Arguments),
     /// The loss of a host with 20 VMs, and outages of controllers, agents and links
     Failover(failover::Arguments),
     /// Reads of the REST interface with 1,000 VMs and 200 event streams
@@ -151,6 +155,7 @@ fn main() -> ExitCode {
         Benchmark::Storage(arguments) => storage::bench(&arguments),
         Benchmark::Backup(arguments) => backup::bench(&arguments),
         Benchmark::Drain(arguments) => drain::bench(&arguments),
+        Benchmark::Maintenance(arguments) => maintenance::bench(&arguments),
         Benchmark::Failover(arguments) => failover::bench(&arguments),
         Benchmark::Api(arguments) => api::bench(&arguments),
         Benchmark::Vmm(arguments) => vmm::bench(&arguments),

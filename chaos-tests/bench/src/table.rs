@@ -44,7 +44,7 @@ pub fn render(report: &Report) -> String {
 }
 
 /// An empty table whose columns are aligned right, except for the first.
-fn with_header<'a>(columns: impl IntoIterator<Item = &'a str>) -> Table {
+pub fn with_header<'a>(columns: impl IntoIterator<Item = &'a str>) -> Table {
     let mut table = Table::new();
     table
         .load_style(ASCII_MARKDOWN)

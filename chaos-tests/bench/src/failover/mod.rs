@@ -7,7 +7,7 @@
 mod ceph;
 mod dead_host;
 mod outages;
-mod scene;
+pub mod scene;
 
 use std::path::PathBuf;
 use std::thread::ScopedJoinHandle;
@@ -137,7 +137,7 @@ fn measure_rows(arguments: &Arguments, rows: &[Row]) -> Vec<Outcome> {
 }
 
 /// A cluster moves its thread into its network, and panics if a state is not reached.
-fn on_own_thread<T: Send>(work: impl FnOnce() -> Result<T> + Send) -> Result<T> {
+pub fn on_own_thread<T: Send>(work: impl FnOnce() -> Result<T> + Send) -> Result<T> {
     std::thread::scope(|scope| join(scope.spawn(work)))?
 }
 

@@ -1,4 +1,4 @@
-//! Sets up the clusters and guests of the failover benchmark.
+//! Sets up the clusters and guests of the failover and maintenance benchmarks.
 
 use std::path::Path;
 
@@ -39,17 +39,25 @@ pub fn setup(options: &ClusterOptions, have_second_links: bool) -> Setup {
     }
 }
 
-/// Boots a highly available guest on each of `hosts`, which it may leave. Returns their VMMs.
-pub fn boot(cluster: &Cluster, binaries: &Path, hosts: &[usize]) -> Result<Vec<VmmSample>> {
+/// Starts a highly available guest on each of `hosts`, which it may leave.
+pub fn start_guests(cluster: &Cluster, binaries: &Path, hosts: &[usize]) -> Result<()> {
     for (number, &host) in hosts.iter().enumerate() {
         let mut spec = probe_spec(&vm_name(number), &host_name(host), VM_MEMORY_MIB, 1, WORK);
         spec.set_restart(RestartPolicy::OnFailure);
         cluster.client.create_vm(&spec, true).map_err(to_error)?;
     }
-    let mut vmms = Vec::new();
     for vm in (0..hosts.len()).map(vm_name) {
         cluster.client.await_running(&vm);
         ctl(cluster, binaries, &["vm", "set", &vm, "--any-host"])?;
+    }
+    Ok(())
+}
+
+/// Like [`start_guests`], but waits for the guests' output. Returns their VMMs.
+pub fn boot(cluster: &Cluster, binaries: &Path, hosts: &[usize]) -> Result<Vec<VmmSample>> {
+    start_guests(cluster, binaries, hosts)?;
+    let mut vmms = Vec::new();
+    for vm in (0..hosts.len()).map(vm_name) {
         vmms.push(await_some(&format!("the output of {vm} under a lease"), || {
             let seen = cluster.vmms(&vm);
             let works = |vmm: &&VmmSample| vmm.runs() && !vmm.info.without_lease && vmm.info.console_next > 0;
