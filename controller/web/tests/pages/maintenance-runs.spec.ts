@@ -170,7 +170,8 @@ test("a viewer sees the run and the schedule, and can change nothing", async ({ 
 });
 
 test("a host that a run is updating is not called safe to reboot", async ({ page }) => {
-  const host = { ...drainedHost, cordon: { ...drainedHost.cordon, requested_by: "leader" } };
+  const drained = drainedHost("host3");
+  const host = { ...drained, cordon: { ...drained.cordon, requested_by: "leader" } };
   await open(page, runningRun, { [`/hosts/${host.name}`]: host });
   await page.goto(`/maintenance/${host.name}`);
   await expect(page.getByRole("main")).toContainText("Maintenance run 7 is updating");
