@@ -254,7 +254,7 @@ impl Tx<'_> {
             let next = match (step, entry.failure.is_some()) {
                 (Step::Downloading, true) => Step::Queued,
                 (Step::Draining | Step::Updating, true) => Step::Ready,
-                (Step::Updating, false) if exec && has_new_client => Step::Ready,
+                (Step::Updating, false) if exec && (has_new_client || !is_drained) => Step::Ready,
                 (Step::Draining | Step::Updating, false) if entry.order.is_none() && !is_drained => {
                     Step::Ready
                 }

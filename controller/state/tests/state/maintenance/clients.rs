@@ -144,6 +144,18 @@ fn client_that_was_cut_off_resumes_without_repeating_its_command() {
 }
 
 #[test]
+fn host_that_was_restored_while_its_client_was_cut_off_is_drained_before_its_command() {
+    let mut site = site_at_command();
+    site.client_silence_ms = 10_000;
+    assert_eq!(site.finish(), RunState::Paused);
+    site.c.ok(restore_host("host1"));
+    site.client_silence_ms = 0;
+    site.c.ok(start_by(&site, ("first", "patch"), "", false));
+    let entry = site.run().host("host1").unwrap();
+    assert_eq!((entry.step(), &entry.order), (Step::Ready, &None));
+}
+
+#[test]
 fn run_that_was_idle_for_a_day_is_continued_only_on_request() {
     let mut site = site_at_command();
     site.c.ok(result_for(&site, "host1", false));
