@@ -12,7 +12,7 @@ use drover_state::levels::FEATURE_LEVEL;
 use crate::cluster::{cluster, until};
 use crate::kernel::random;
 use crate::pools;
-use crate::shape::{has_backups, has_ceph};
+use crate::shape::{has_backups, has_ceph, has_maintenance};
 use crate::timeline::{note, violation};
 
 const OLDEST_WITH_FAULTS: u32 = 2;
@@ -28,9 +28,11 @@ pub struct Levels {
 }
 
 impl Levels {
-    /// Mostly the newest. Always with backups, Ceph, local pools or two links, for which the rules expect what that level has brought.
+    /// Mostly the newest. Always with backups, Ceph, maintenance runs, local pools or two links, for which the rules expect
+    /// what that level has brought.
     pub fn choose() -> Self {
-        let needs_newest = has_backups() || has_ceph() || pools::has_local() || cluster().has_two_links;
+        let needs_newest =
+            has_backups() || has_ceph() || has_maintenance() || pools::has_local() || cluster().has_two_links;
         let first = if !needs_newest && random::chance(40) {
             random::one_of([1, OLDEST_WITH_FAULTS, 3, 4])
         } else {

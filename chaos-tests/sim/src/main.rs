@@ -36,7 +36,6 @@ mod vmm;
 mod witness_process;
 
 use std::num::NonZero;
-use std::ops::RangeInclusive;
 use std::process::ExitCode;
 use std::time::Duration;
 
@@ -68,6 +67,9 @@ struct Arguments {
     /// Run the seeds with Ceph on the hosts, which are a separate range; --first counts from its start
     #[arg(long, conflicts_with_all = ["seed", "backups"])]
     ceph: bool,
+    /// Run only seeds with maintenance runs, also with --ceph; --first counts from the first of them
+    #[arg(long, conflicts_with_all = ["seed", "backups"])]
+    maintenance: bool,
     /// Continue after a violation, and sum the violations up by rule
     #[arg(long)]
     keep_going: bool,
@@ -86,16 +88,27 @@ struct Arguments {
 }
 
 impl Arguments {
-    fn seeds(&self) -> RangeInclusive<u64> {
+    fn first_seed(&self) -> u64 {
+        let range = if self.ceph { shape::CEPH_SEEDS } else { 0 };
+        let offset = if self.maintenance {
+            shape::MAINTENANCE_SEEDS
+        } else {
+            0
+        };
+        self.seed.unwrap_or(self.first.saturating_add(range + offset))
+    }
+
+    fn seeds(&self) -> impl Iterator<Item = u64> {
         let default = if self.minutes.is_some() {
             u64::MAX
         } else {
             SEEDS_DEFAULT
         };
-        let offset = if self.ceph { shape::CEPH_SEEDS } else { 0 };
-        let first = self.first.saturating_add(offset);
-        let last = first.saturating_add(self.seeds.map_or(default, NonZero::get) - 1);
-        self.seed.map_or(first..=last, |seed| seed..=seed)
+        let count = self.seed.map_or(self.seeds.map_or(default, NonZero::get), |_| 1);
+        (self.first_seed()..=u64::MAX)
+            .filter(|seed| !self.maintenance || shape::is_maintenance_seed(*seed))
+            .take(usize::try_from(count).unwrap_or(usize::MAX))
+            .filter(|seed| !self.backups || shape::is_backup_seed(*seed))
     }
 
     fn jobs(&self) -> usize {

@@ -23,15 +23,15 @@ const START_TIMEOUT: Duration = Duration::from_secs(20);
 const WITNESS_TIME: Duration = Duration::from_secs(8);
 /// How long faults begin and users work, ms.
 const STORM_MS: (u64, u64) = (10_000, 30_000);
-/// The time of day at which a run with backups begins: shortly before the first time of its policies.
-const BACKUP_START: Duration = Duration::from_secs(50);
+/// The time of day at which a run with backups or maintenance runs begins: shortly before the first time of a schedule.
+const SCHEDULED_START: Duration = Duration::from_secs(50);
 
 /// Runs `seed` with the machines' disks in `folder`, and ends the process with its outcome.
 pub fn run(seed: u64, identities: &'static Identities, folder: PathBuf) -> ! {
     random::seed(seed);
     shape::note_seed(seed);
-    if shape::has_backups() {
-        kernel::set_time_of_day(BACKUP_START);
+    if shape::has_backups() || shape::has_maintenance() {
+        kernel::set_time_of_day(SCHEDULED_START);
     }
     kernel::simulate_clocks(true);
     std::panic::set_hook(Box::new(|panic| violation("no-panic", panic.to_string())));
@@ -57,7 +57,7 @@ async fn direct() {
     }
     if shape::has_ceph() {
         users::ceph::set_up().await;
-    } else {
+    } else if !shape::has_maintenance() {
         users::populate().await;
     }
     if levels.with_faults < FEATURE_LEVEL {
@@ -74,9 +74,13 @@ async fn direct() {
         users::steps::set_lease(LEASE_MS_MIN).await;
     }
     let mut faults = Faults::new();
-    faults.strike_first().await;
-    if shape::has_ceph() {
-        // VMs that cannot migrate would have kept the opening from the gate.
+    if shape::has_maintenance() {
+        faults.strike_first_maintenance().await;
+    } else {
+        faults.strike_first().await;
+    }
+    if shape::has_ceph() || shape::has_maintenance() {
+        // VMs that cannot migrate would have held up the drains of the opening.
         users::populate().await;
     }
     let end = kernel::now() + random::millis(STORM_MS.0, STORM_MS.1);
@@ -92,6 +96,10 @@ async fn direct() {
     note!("all faults have healed");
     tokio::spawn(users::end_shutdowns());
     tokio::spawn(users::rescue_hosts());
+    if shape::has_maintenance() {
+        tokio::spawn(users::maintenance::end_runs());
+        users::maintenance::await_end_of_runs().await;
+    }
     if shape::has_ceph() {
         users::ceph::end_maintenance().await;
     }
@@ -102,7 +110,10 @@ async fn direct() {
         checks::await_open_gate().await;
         checks::await_rest(users::list_operations).await;
     }
-    users::retire_host().await;
+    // The first maintenance run has taken the time for this.
+    if !shape::has_maintenance() {
+        users::retire_host().await;
+    }
     if shape::ends_with_dead_host() {
         users::expect_dead_host_report().await;
     }

@@ -19,6 +19,8 @@ use crate::{checks, shape, users};
 const SEEDS_FOR_ALL_COMMANDS: u64 = 1_000;
 /// The same for the commands and goals of runs with Ceph. So many have each opening with each kind of Ceph.
 const SEEDS_FOR_CEPH_GOALS: u64 = 30;
+/// The same for the commands and goals of maintenance runs.
+const SEEDS_FOR_MAINTENANCE_GOALS: u64 = 200;
 /// Seeds that the summary names for each broken rule.
 const SEEDS_SHOWN: usize = 10;
 const FOLDER_PREFIX: &str = "drover-sim-";
@@ -27,6 +29,7 @@ const FOLDER_PREFIX: &str = "drover-sim-";
 #[derive(Default)]
 struct Totals {
     seeds: u64,
+    maintenance_seeds: u64,
     simulated: Duration,
     faults: BTreeMap<String, u64>,
     accepted: BTreeMap<String, u64>,
@@ -37,8 +40,9 @@ struct Totals {
 }
 
 impl Totals {
-    fn add(&mut self, outcome: &Outcome) {
+    fn add(&mut self, seed: u64, outcome: &Outcome) {
         self.seeds += 1;
+        self.maintenance_seeds += u64::from(shape::is_maintenance_seed(seed));
         self.simulated += outcome.simulated;
         for (sums, counts) in [
             (&mut self.faults, &outcome.faults),
@@ -68,7 +72,9 @@ impl Totals {
     }
 
     fn check_coverage(&mut self, has_ceph: bool) {
-        let methods = users::methods().filter(|method| users::ceph::METHODS.contains(method) == has_ceph);
+        let methods = users::methods()
+            .filter(|method| users::ceph::METHODS.contains(method) == has_ceph)
+            .filter(|method| users::maintenance::methods().all(|other| other != *method));
         let (seeds_min, goals): (u64, Vec<&str>) = match has_ceph {
             true => (SEEDS_FOR_CEPH_GOALS, checks::CEPH_GOALS.into()),
             false => (
@@ -76,11 +82,20 @@ impl Totals {
                 checks::deadline_rules().chain(checks::BACKUP_GOALS).collect(),
             ),
         };
+        if self.seeds - self.maintenance_seeds >= seeds_min {
+            self.require(methods, &goals);
+        }
+        if self.maintenance_seeds >= SEEDS_FOR_MAINTENANCE_GOALS && !has_ceph {
+            self.require(users::maintenance::methods(), &checks::MAINTENANCE_GOALS);
+        }
+    }
+
+    fn require(&mut self, methods: impl Iterator<Item = &'static str>, goals: &[&'static str]) {
         let unused: Vec<_> = methods
             .filter(|method| !self.accepted.contains_key(*method))
-            .chain(goals.into_iter().filter(|goal| !self.met.contains_key(*goal)))
+            .chain(goals.iter().copied().filter(|goal| !self.met.contains_key(*goal)))
             .collect();
-        if self.seeds >= seeds_min && !unused.is_empty() {
+        if !unused.is_empty() {
             self.violations += 1;
             print_line(&format!(
                 "the search has never reached these commands and deadlines: {}",
@@ -148,7 +163,6 @@ pub fn search(arguments: &Arguments) -> anyhow::Result<bool> {
     let times = if arguments.twice { 2 } else { 1 };
     let mut runs = arguments
         .seeds()
-        .filter(|seed| !arguments.backups || shape::is_backup_seed(*seed))
         .flat_map(|seed| (0..times).map(move |time| (seed, time)));
     let (mut children, mut totals, mut traces) = (Vec::new(), Totals::default(), BTreeMap::new());
     let (began, jobs) = (Instant::now(), arguments.jobs());
@@ -175,7 +189,7 @@ pub fn search(arguments: &Arguments) -> anyhow::Result<bool> {
                     timeline: String::new(),
                 });
             }
-            None => totals.add(&outcome),
+            None => totals.add(seed, &outcome),
         }
         if let Some(violation) = &outcome.violation {
             totals.report(seed, violation);
@@ -184,7 +198,7 @@ pub fn search(arguments: &Arguments) -> anyhow::Result<bool> {
             print_line(&format!("trace {:016x}", outcome.trace));
         }
     }
-    totals.check_coverage(*arguments.seeds().start() >= shape::CEPH_SEEDS);
+    totals.check_coverage(arguments.first_seed() >= shape::CEPH_SEEDS);
     for (rule, seeds) in totals.broken.iter().filter(|_| arguments.keep_going) {
         let first = &seeds[..seeds.len().min(SEEDS_SHOWN)];
         print_line(&format!(

@@ -15,6 +15,9 @@ const RUNS_PER_LARGE_CLUSTER: u64 = 400;
 const CEPH_MEMORY_MIB: u64 = 3_072;
 /// The seeds from this one on have Ceph on the hosts. Their runs are longer, so a search chooses them or the others.
 pub const CEPH_SEEDS: u64 = 9_000_000_000;
+/// In both ranges, the seeds before this position have no maintenance runs. The searches for most seeded bugs use them, and
+/// need all their aimed faults.
+pub const MAINTENANCE_SEEDS: u64 = 10_000;
 
 static SEED: AtomicU64 = AtomicU64::new(0);
 static HAS_GUEST_FEATURES: AtomicBool = AtomicBool::new(false);
@@ -35,6 +38,17 @@ pub fn note_seed(seed: u64) {
 /// One seed in eight has VM backups.
 pub fn is_backup_seed(seed: u64) -> bool {
     seed % 8 == 3 && seed < CEPH_SEEDS
+}
+
+/// Four seeds in eleven have maintenance runs. That period shares no factor with those of the other features.
+pub fn is_maintenance_seed(seed: u64) -> bool {
+    let position = seed.checked_sub(CEPH_SEEDS).unwrap_or(seed);
+    position >= MAINTENANCE_SEEDS && position % 11 < 4
+}
+
+/// Whether this run has maintenance runs. Ask this before drawing a random number for them.
+pub fn has_maintenance() -> bool {
+    is_maintenance_seed(SEED.load(Ordering::Relaxed))
 }
 
 /// One seed in eight ends with a dead host, of which a notification target must hear.

@@ -38,6 +38,20 @@ fn a_seed_has_the_same_timeline_in_another_process_and_with_logs() {
     assert_ne!(first.last(), timeline(&["--seed", "10"]).last());
 }
 
+#[test]
+fn seeds_with_maintenance_runs_maintain_a_host_and_have_the_same_trace_twice() {
+    let output = simulate(&[
+        "--maintenance",
+        "--seeds",
+        "2",
+        "--twice",
+        "--counts",
+        "--jobs",
+        "1",
+    ]);
+    assert!(output.contains(" a seed maintains a host"), "{output}");
+}
+
 /// Any change of the product changes what a seed reaches, so the test takes as many as it needs.
 #[test]
 fn the_workload_completes_backups_restores_and_prunes() {

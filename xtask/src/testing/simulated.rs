@@ -10,12 +10,14 @@ use crate::{Outcome, sim};
 /// The arguments of a search. The last one is its number of seeds.
 const SEEDS: &[&str] = &["--seeds", "2000"];
 const CEPH_SEEDS: &[&str] = &["--ceph", "--seeds", "120"];
+const MAINTENANCE_SEEDS: &[&str] = &["--maintenance", "--seeds", "200"];
+const CEPH_MAINTENANCE_SEEDS: &[&str] = &["--maintenance", "--ceph", "--seeds", "30"];
 
 /// The rules that notice a host that is down although it has, or gets, a valid lease.
 const EARLY_HOST_DOWN: &[&str] = &["down-means-expired", "heard-host-is-spared", "harm-has-a-cause"];
 
 /// The seeded bugs that the simulator must find, and the rules that they break.
-pub const FOUND_BY: [(&str, &[&str]); 39] = [
+pub const FOUND_BY: [(&str, &[&str]); 41] = [
     (
         "no-grace-after-mass-loss",
         &["no-needless-restart", "harm-has-a-cause"],
@@ -101,6 +103,8 @@ pub const FOUND_BY: [(&str, &[&str]); 39] = [
     ("ceph-stays-safe", &["cleared-means-safe"]),
     ("ceph-flag-forgotten", &["no-forgotten-flag"]),
     ("ceph-permit-kept", &["ceph-drains-end"]),
+    ("maintenance-ignores-others", &["maintenance-spares-others"]),
+    ("maintenance-exceeds-parallel", &["maintenance-spares-others"]),
 ];
 
 /// A few seeds that no other commit tries, each twice. It uses the tests' build, because the optimised one takes too long.
@@ -126,6 +130,8 @@ pub fn jobs(_: &Context) -> Vec<Job<'_>> {
     let clean = [
         ("simulation without bugs", SEEDS),
         ("simulation of Ceph without bugs", CEPH_SEEDS),
+        ("simulation of maintenance without bugs", MAINTENANCE_SEEDS),
+        ("simulation of maintenance with Ceph", CEPH_MAINTENANCE_SEEDS),
     ];
     let clean = clean.into_iter().map(|(name, seeds)| {
         Job::new(name, Load::Alone, move |slot| {
@@ -136,10 +142,10 @@ pub fn jobs(_: &Context) -> Vec<Job<'_>> {
     });
     let seeded = FOUND_BY.iter().map(|(bug, rules)| {
         Job::new(&format!("simulation finds {bug}"), Load::Alone, move |slot| {
-            let seeds = if bug.starts_with("ceph-") {
-                CEPH_SEEDS
-            } else {
-                SEEDS
+            let seeds = match bug.split('-').next() {
+                Some("ceph") => CEPH_SEEDS,
+                Some("maintenance") => MAINTENANCE_SEEDS,
+                _ => SEEDS,
             };
             search(slot, seeds, bug)
                 .and_then(|output| check_found(&output, rules))

@@ -35,6 +35,7 @@ impl Memory {
     pub(super) fn check_runs(&mut self) {
         let mut running = vmm::observe();
         self.check_freezes(&running);
+        self.log.maintenance.check_freezes(&running);
         self.check_hosts_down(&running);
         self.check_expired_runs(&running);
         let is_hidden = |vmm: &Observed| {

@@ -10,6 +10,7 @@ mod deadlines;
 mod defaults;
 mod guests;
 mod health;
+mod maintenance;
 mod operations;
 mod priorities;
 mod readiness;
@@ -33,6 +34,9 @@ use self::causes::Outages;
 pub use self::ceph::{CEPH_GOALS, GATE_TIME, await_open_gate};
 pub use self::deadlines::{await_recovery, deadline_rules};
 pub use self::defaults::has_default_witnesses;
+pub use self::maintenance::{
+    MAINTENANCE_GOALS, check_command, check_installation, check_order_ends, check_reboot, expect_calm,
+};
 use self::operations::Temporaries;
 pub use self::operations::{Object, USER_SNAPSHOT};
 use self::priorities::Priorities;
@@ -83,6 +87,7 @@ struct Log {
     foreign: BTreeSet<String>,
     backups: backups::Backups,
     gate: ceph::Gate,
+    maintenance: maintenance::Runs,
     teams: teams::Teams,
     priorities: Priorities,
     protections: undo::Protections,

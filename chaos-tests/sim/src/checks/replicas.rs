@@ -14,7 +14,7 @@ use crate::controller::Controller;
 use crate::identities::{TEAM_LABEL, TEAM_USER};
 use crate::kernel::{self, ProcessId};
 use crate::pools;
-use crate::shape::has_ceph;
+use crate::shape::{has_ceph, has_maintenance};
 use crate::timeline::{note, violation};
 
 /// The feature level from which `apply` checks the caller of a command.
@@ -59,6 +59,9 @@ impl Memory {
                 self.log.backups.follow(state);
                 if has_ceph() {
                     self.log.gate.follow(state);
+                }
+                if has_maintenance() {
+                    self.log.maintenance.follow(state);
                 }
                 // A hold begins only below the newest level.
                 if state.user(feature_hold::USER).is_some() && state.feature_level() == FEATURE_LEVEL {

@@ -148,7 +148,7 @@ pub(super) async fn storage(fault: Fault) {
     set(false);
 }
 
-async fn break_part(fault: Fault, servers: &[Arc<Server>], defect: Defect) {
+pub(super) async fn break_part(fault: Fault, servers: &[Arc<Server>], defect: Defect) {
     let set = |is_present| {
         servers
             .iter()

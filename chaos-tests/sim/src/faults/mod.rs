@@ -10,6 +10,7 @@ mod controllers;
 mod domains;
 mod hosts;
 mod keepers;
+mod maintenance;
 mod network;
 mod power;
 mod witnessed;
@@ -28,8 +29,8 @@ use crate::cluster::cluster;
 use crate::controller::Controller;
 use crate::kernel::{self, lock, random};
 use crate::server::Server;
-use crate::shape::{ceph_run, has_backups, has_ceph};
-use crate::timeline;
+use crate::shape::{ceph_run, has_backups, has_ceph, has_maintenance};
+use crate::{checks, timeline, users};
 
 type Episode = Pin<Box<dyn Future<Output = ()> + Send>>;
 
@@ -102,6 +103,23 @@ const CEPH_FIRST_KINDS: &[Kind] = &[
     ("lost leader in the gate", 1, 0, |fault| Box::pin(ceph::lost_leader(fault))),
     ("two storage hosts reboot", 1, 0, |fault| Box::pin(ceph::two_reboots(fault))),
     ("cold start of Ceph", 1, 0, |fault| Box::pin(ceph::cold_start(fault))),
+];
+/// Every run with maintenance runs has these too, and mostly opens with one of them.
+#[rustfmt::skip]
+const MAINTENANCE_KINDS: &[Kind] = &[
+    ("no mirror", 1, 10, |fault| Box::pin(maintenance::no_mirror(fault))),
+    ("locked dpkg", 1, 10, |fault| Box::pin(maintenance::locked_dpkg(fault))),
+    ("failing dpkg", 1, 10, |fault| Box::pin(maintenance::failing_dpkg(fault))),
+    ("full system disk", 1, 10, |fault| Box::pin(maintenance::full_disk(fault))),
+    ("no return from a reboot", 1, 40, |fault| Box::pin(maintenance::no_return(fault))),
+    ("return without KVM", 1, 20, |fault| Box::pin(maintenance::return_without_kvm(fault))),
+    ("return without a pool", 1, 20, |fault| Box::pin(maintenance::return_without_pool(fault))),
+    ("dead host in a maintenance", 2, 20, |fault| Box::pin(maintenance::death_of_bystander(fault))),
+    ("drain in a maintenance", 1, 0, |fault| Box::pin(maintenance::drain_of_bystander(fault))),
+    ("lost leader in a maintenance", 3, 0, |fault| Box::pin(maintenance::lost_leader(fault))),
+    ("repeated update order", 2, 0, |fault| Box::pin(maintenance::repeated_order(fault))),
+    ("late reboot order", 2, 0, |fault| Box::pin(maintenance::late_order(fault))),
+    ("lost maintenance client", 1, 0, |fault| Box::pin(maintenance::lost_client(fault))),
 ];
 /// Kinds that meet in races for a host's lease or for the leadership. Some runs use only one such set.
 const THEMES: [&[&str]; 5] = [
@@ -278,11 +296,30 @@ impl Faults {
         let for_ceph = ceph_run().map(|run| &CEPH_FIRST_KINDS[run as usize % CEPH_FIRST_KINDS.len()]);
         if let Some(kind) = for_ceph.or(chosen.copied()) {
             sleep(WARM_UP_TIME).await;
-            let (changing, mut ended) = mpsc::channel(1);
-            self.begin(kind, false, changing);
-            ended.recv().await;
+            self.strike(kind, false).await;
             cluster().switch_on_forgotten_hosts();
         }
+    }
+
+    /// Maintains the healthy cluster, mostly with one aimed fault. Returns when the maintenance run has ended.
+    pub async fn strike_first_maintenance(&mut self) {
+        let kinds: Vec<_> = MAINTENANCE_KINDS.iter().map(|kind| (kind.1, kind)).collect();
+        let chosen = random::weighted(&kinds).filter(|_| random::chance(75));
+        users::maintenance::start_first_run(chosen.is_some()).await;
+        match chosen {
+            Some(kind) => {
+                self.strike(kind, false).await;
+                users::maintenance::finish_first_run().await;
+            }
+            None => checks::expect_calm(users::maintenance::finish_first_run()).await,
+        }
+    }
+
+    /// Begins a fault, and waits until it has healed or has become permanent.
+    async fn strike(&mut self, kind: &Kind, may_last: bool) {
+        let (changing, mut ended) = mpsc::channel(1);
+        self.begin(kind, may_last, changing);
+        ended.recv().await;
     }
 
     /// Begins faults until `end`, and returns when only permanent ones are left. Those begin only while `may_last`.
@@ -294,6 +331,7 @@ impl Faults {
             .filter(|kind| theme.map_or_else(|| random::chance(share), |theme| theme.contains(&kind.0)));
         let chosen = chosen.chain(BACKUP_KINDS.iter().filter(|_| has_backups()));
         let chosen = chosen.chain(CEPH_KINDS.iter().filter(|_| has_ceph()));
+        let chosen = chosen.chain(MAINTENANCE_KINDS.iter().filter(|_| has_maintenance()));
         let mut kinds: Vec<_> = chosen.map(|kind| (kind.1, kind)).collect();
         kinds.extend(random::pick(KINDS).map(|kind| (kind.1, kind)));
         let pause_ms = random::one_of([2_000, 4_000, 10_000]);
@@ -327,9 +365,7 @@ impl Faults {
             false => random::at_weight(&sole, random::below(100)),
         };
         if let Some(kind) = chosen {
-            let (changing, mut ended) = mpsc::channel(1);
-            self.begin(kind, true, changing);
-            ended.recv().await;
+            self.strike(kind, true).await;
         }
     }
 

@@ -4,6 +4,7 @@
 //!   process "agent" ── real tasks and data folder ─┬─ processes ──► process "vmms" (crate::vmm)
 //!                                                  ├─ keeper ─────► process "keeper", also real
 //!                                                  ├─ storage ────► its images and pools (crate::storage)
+//!                                                  ├─ updates ────► process "update", which may reboot the machine
 //!                                                  └─ networks      devices that carry nothing
 //! ```
 
@@ -12,7 +13,9 @@ mod disk;
 mod keeper;
 mod networks;
 mod processes;
+mod reboot;
 mod storage;
+mod updates;
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -27,6 +30,7 @@ use drover_node_agent::host::store::StoreError;
 use drover_node_agent::keeper::Keepers;
 use drover_node_agent::network::Networks;
 use drover_node_agent::network::config::{BridgeConfig, NetworksConfig};
+use drover_node_agent::updates::Updater;
 use drover_node_agent::vmm::sandbox::SandboxMode;
 use drover_node_agent::{Agent, AgentError, Config, leave_through};
 use drover_pki::Credentials;
@@ -42,6 +46,8 @@ pub use self::disk::ISO;
 pub use self::keeper::Keeper;
 use self::keeper::Program;
 pub use self::networks::has_rules;
+pub use self::reboot::is_any_rebooting;
+pub use self::updates::{Release, Trouble, UpdateService, Updates};
 
 use self::networks::Devices;
 use self::processes::Vmms;
@@ -49,7 +55,7 @@ use self::storage::Folders;
 use crate::identities::CLUSTER_ID;
 use crate::kernel::{MachineId, ProcessId, net, random};
 use crate::pools;
-use crate::shape::HostShape;
+use crate::shape::{HostShape, has_maintenance};
 use crate::timeline::{note, violation};
 
 /// The port of the Agent service.
@@ -65,6 +71,7 @@ pub struct Host {
     credentials: Arc<Credentials>,
     disk: Disk,
     defects: Defects,
+    updates: Updates,
     /// The number of the installed build.
     build: watch::Sender<u64>,
     /// Whether the installed agent starts a keeper.
@@ -79,6 +86,8 @@ struct Boot {
     vmms: ProcessId,
     agent: Option<ProcessId>,
     keeper: Keeper,
+    /// Only in seeds with maintenance runs.
+    update_service: Option<UpdateService>,
 }
 
 impl Host {
@@ -135,6 +144,7 @@ impl Host {
             credentials,
             disk,
             defects: Defects::default(),
+            updates: Updates::default(),
             build: watch::Sender::new(1),
             has_keeper: shape.has_keeper,
             boot: None,
@@ -144,8 +154,10 @@ impl Host {
     /// Boots it and starts its agent, unless it is on.
     pub fn power_on(&mut self) {
         if self.boot.is_none() {
+            let id = random_id();
             self.boot = Some(Boot {
-                id: random_id(),
+                update_service: has_maintenance().then(|| self.updates.boot(self.machine, &id)),
+                id,
                 vmms: self.machine.start("vmms"),
                 agent: None,
                 keeper: Keeper::new(self.machine),
@@ -199,9 +211,13 @@ impl Host {
         let keepers = self.has_keeper.then_some(program);
         let (config, credentials, boot_id) = (self.config.clone(), self.credentials.clone(), boot.id.clone());
         let (process, defects) = (self.machine.start("agent"), self.defects.clone());
+        let updater = boot
+            .update_service
+            .clone()
+            .map(|it| Arc::new(it) as Arc<dyn Updater>);
         process.spawn(async move {
             let name = config.name.clone();
-            let why = match start(config, credentials, boot_id, vmms, keepers, defects).await {
+            let why = match start(config, credentials, boot_id, vmms, keepers, updater, defects).await {
                 Ok(mut agent) => agent.broken().await,
                 Err(error) => error.to_string(),
             };
@@ -212,11 +228,15 @@ impl Host {
 
     /// Deletes the agent's record of its cluster, and restarts the agent if it runs.
     pub fn forget_cluster(&mut self) {
-        let runs = self.agent().is_some();
-        self.kill_agent();
         // A host that has never registered has no record.
         let _ = std::fs::remove_file(self.disk.data().join("cluster.json"));
-        if runs {
+        self.restart_agent();
+    }
+
+    /// Restarts its agent, if that runs.
+    pub fn restart_agent(&mut self) {
+        if self.agent().is_some() {
+            self.kill_agent();
             self.start_agent();
         }
     }
@@ -257,6 +277,7 @@ impl Host {
             credentials,
             disk,
             defects: Defects::default(),
+            updates: self.updates.copy(),
             build: watch::Sender::new(*self.build.borrow()),
             has_keeper: self.has_keeper,
             boot: None,
@@ -286,6 +307,16 @@ impl Host {
         &self.defects
     }
 
+    /// Its packages.
+    pub fn updates(&self) -> &Updates {
+        &self.updates
+    }
+
+    /// Its update service, while it is on.
+    pub fn update_service(&self) -> Option<UpdateService> {
+        self.boot.as_ref()?.update_service.clone()
+    }
+
     /// The id of its boot, while it is on.
     pub fn boot_id(&self) -> Option<&str> {
         self.boot.as_ref().map(|boot| boot.id.as_str())
@@ -304,6 +335,7 @@ async fn start(
     boot_id: String,
     vmms: Vmms,
     keepers: Option<Arc<dyn Keepers>>,
+    updater: Option<Arc<dyn Updater>>,
     defects: Defects,
 ) -> Result<Agent, AgentError> {
     let data = loop {
@@ -319,7 +351,7 @@ async fn start(
     };
     let machine = Machine {
         meter: None,
-        updater: None,
+        updater,
         hardware: Hardware {
             capacity: HostCapacity {
                 cpus: CPUS,

@@ -7,8 +7,10 @@ mod choices;
 mod client;
 mod commands;
 mod dead_host;
+mod exec_client;
 mod firewall;
 mod hold;
+pub mod maintenance;
 mod operations;
 mod procedures;
 mod retirement;
@@ -29,6 +31,7 @@ use self::commands::{
     ADD_VCPU, CHOOSE_WITNESSES, COMMANDS, Command, FREEZE, LIMIT_IO, SET_GUEST_AGENT, command_for,
 };
 pub use self::dead_host::expect_dead_host_report;
+pub use self::exec_client::kill_clients;
 pub use self::hold::hold_level;
 pub use self::operations::list_operations;
 pub use self::procedures::{restore, take_backup};
@@ -38,7 +41,7 @@ pub use self::unreachable::rescue_hosts;
 use crate::checks;
 use crate::cluster::cluster;
 use crate::kernel::{self, random};
-use crate::shape::{has_backups, has_ceph, has_firewall, has_guest_features};
+use crate::shape::{has_backups, has_ceph, has_firewall, has_guest_features, has_maintenance};
 
 /// Users that work at the same time.
 const USERS: usize = 2;
@@ -70,6 +73,7 @@ pub fn methods() -> impl Iterator<Item = &'static str> {
         .chain(operations::METHODS)
         .chain(adoption::METHODS)
         .chain(ceph::METHODS)
+        .chain(maintenance::methods())
 }
 
 fn new_request_id() -> String {
@@ -185,6 +189,13 @@ pub async fn work(end: Duration) {
         let commands = ceph::COMMANDS.iter().map(|command| (command.weight, command));
         users.spawn(keep_sending(commands.collect(), 4_000, end));
         users.spawn(ceph::grow(end));
+    }
+    if has_maintenance() {
+        let commands = maintenance::COMMANDS
+            .iter()
+            .map(|command| (command.weight, command));
+        users.spawn(keep_sending(commands.collect(), 3_000, end));
+        users.spawn(maintenance::keep_updating(end));
     }
     procedures::administer(end).await;
     HAS_FINISHED_PROCEDURES.store(true, Ordering::Relaxed);

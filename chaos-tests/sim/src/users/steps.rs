@@ -123,6 +123,15 @@ pub async fn shut_down_cluster() -> bool {
     ask("ShutdownCluster", request).await
 }
 
+/// Aborts the drain of a host.
+pub async fn abort_drain(host: &str) -> bool {
+    let request = |request_id| v1::AbortDrainRequest {
+        request_id,
+        name: host.to_owned(),
+    };
+    ask("AbortDrain", request).await
+}
+
 /// Sets the length of the lease.
 pub async fn set_lease(lease_ms: u64) -> bool {
     let request = move |request_id| v1::UpdateSettingsRequest {

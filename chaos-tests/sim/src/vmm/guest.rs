@@ -3,6 +3,7 @@
 //! It writes its hot pages in turn at a fixed rate. So the content of a page is the number of writes to it, and both
 //! memory and dirty log are computed when a migration asks for them.
 
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use drover_migration::codec::Run;
@@ -18,6 +19,13 @@ pub const PAGES: u64 = 256;
 /// The same in bytes.
 pub const MEMORY_BYTES: u64 = PAGES * PAGE_SIZE as u64;
 const NS_PER_MS: u64 = 1_000_000;
+
+static ALLOWS_BUSY_GUESTS: AtomicBool = AtomicBool::new(true);
+
+/// Sets whether a guest that boots from now on may write too fast for its migrations.
+pub fn allow_busy_guests(are_allowed: bool) {
+    ALLOWS_BUSY_GUESTS.store(are_allowed, Ordering::Relaxed);
+}
 
 /// The memory of every guest.
 pub fn layout() -> Layout {
@@ -63,7 +71,7 @@ impl Guest {
     /// A guest that has not run. Most are idle; some write too fast for pre-copy without a throttle.
     pub fn boot(device_model: u32) -> Self {
         let (hot_pages, write_interval_ns) = match random::below(10) {
-            0 | 1 => (192, NS_PER_MS / 2),
+            0 | 1 if ALLOWS_BUSY_GUESTS.load(Ordering::Relaxed) => (192, NS_PER_MS / 2),
             2 | 3 => (32, 50 * NS_PER_MS),
             _ => (1, 1000 * NS_PER_MS),
         };

@@ -37,6 +37,7 @@ use drover_vmm_config::Config;
 use tonic::service::Routes;
 
 pub use self::fates::{Cause, endings};
+pub use self::guest::allow_busy_guests;
 use self::instance::Instance;
 use self::service::Service;
 use crate::kernel::{self, MachineId, ProcessId, net, random};
