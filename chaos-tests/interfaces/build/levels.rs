@@ -115,6 +115,8 @@ fn of_field(field: &FieldDescriptor, outer: &[&str]) -> Vec<Sample> {
     let mut samples = match field.kind() {
         Kind::Message(inner) => of_message(&inner, outer),
         Kind::Enum(of) => (of.values())
+            // A plain field with the value 0 is absent.
+            .filter(|value| value.number() != 0 || field.is_list() || field.supports_presence())
             .filter_map(|value| {
                 Some(leaf(
                     level(&value.options())?,

@@ -116,7 +116,10 @@ pub(crate) fn check_ceph_daemons(state: &State, entry: &MaintenanceHost) -> Resu
 
 /// Refuses a host that stays empty, because it suits none of its VMs.
 pub(crate) fn check_not_shunned(state: &State, entry: &MaintenanceHost) -> Result<(), ApiError> {
-    if entry.stayed.is_empty() || has_vms(state, &entry.host) {
+    // A VM that has begun to migrate has found the host suitable. It may just be too busy.
+    let was_tried =
+        || migrations_since(state, entry.step_since_ms).any(|migration| migration.to == entry.host);
+    if entry.stayed.is_empty() || has_vms(state, &entry.host) || was_tried() {
         return Ok(());
     }
     let message = format!(

@@ -375,6 +375,8 @@ impl Planner<'_> {
         }
         match check_drained(self.state, host) {
             Ok(()) => self.disturb(host, Step::Rebooting),
+            // Somebody has repeated the drain.
+            Err(_) if drain_phase(host) == DrainPhase::Moving => None,
             Err(fault) => self.is_running.then(|| self.not_drained(host, fault)),
         }
     }

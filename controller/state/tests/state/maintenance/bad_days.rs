@@ -3,8 +3,9 @@
 use drover_proto::Code;
 use drover_proto::v1::command::Kind;
 use drover_proto::v1::{
-    AdvanceMaintenance, DrainHostRequest, HostSpec, MaintenanceState as RunState, MaintenanceStep as Step, OnStuck, PlacementRule,
-    PlacementRuleKind, RemoveHostRequest, RestartPolicy, SetHostLabelsRequest, UpdateAction, UpdateResult, VmState,
+    AdvanceMaintenance, DrainHostRequest, HostSpec, MaintenanceState as RunState, MaintenanceStep as Step,
+    OnStuck, PlacementRule, PlacementRuleKind, RemoveHostRequest, RestartPolicy, SetHostLabelsRequest,
+    UpdateAction, UpdateResult, VmState,
 };
 use drover_state::desired;
 
@@ -13,7 +14,8 @@ use crate::common::*;
 
 fn site_with_run(mishap: Option<Mishap>) -> Site {
     let mut site = Site::new(3, 2);
-    site.mishaps.extend(mishap.map(|mishap| ("host1".to_owned(), mishap)));
+    site.mishaps
+        .extend(mishap.map(|mishap| ("host1".to_owned(), mishap)));
     site.start(options(|options| options.timeout_ms = 30_000));
     site
 }
@@ -22,14 +24,26 @@ fn site_with_run(mishap: Option<Mishap>) -> Site {
 fn failure_pauses_the_run_at_its_host_and_a_resume_repeats_the_step() {
     use {Mishap::*, UpdateAction::*};
     let cases = [
-        (Fails(Download), Code::UpdateFailed, "the download of the updates has failed"),
-        (Fails(Install), Code::UpdateFailed, "the installation of the updates has failed"),
+        (
+            Fails(Download),
+            Code::UpdateFailed,
+            "the download of the updates has failed",
+        ),
+        (
+            Fails(Install),
+            Code::UpdateFailed,
+            "the installation of the updates has failed",
+        ),
         (Fails(Reboot), Code::UpdateFailed, "the reboot has failed"),
         (Hangs(Download), Code::DeadlineExceeded, "has not downloaded"),
         (Hangs(Install), Code::DeadlineExceeded, "has not installed"),
         (Hangs(Reboot), Code::DeadlineExceeded, "has not rebooted"),
         (NeverReturns, Code::DeadlineExceeded, "has not returned"),
-        (ReturnsWithoutPool, Code::HostDegraded, "maintenance: pool default;"),
+        (
+            ReturnsWithoutPool,
+            Code::HostDegraded,
+            "maintenance: pool default;",
+        ),
         (ReturnsWithoutKvm, Code::HostDegraded, "maintenance: KVM;"),
         (ReturnsBroken, Code::HostDegraded, "no VM can migrate to the host"),
     ];
@@ -39,9 +53,16 @@ fn failure_pauses_the_run_at_its_host_and_a_resume_repeats_the_step() {
         assert_eq!(site.finish(), RunState::Paused, "{mishap:?}");
         site.rounds(5);
         let (found, message) = site.reason();
-        assert!(found == code && message.starts_with("host1: ") && message.contains(words), "{mishap:?}: {message}");
+        assert!(
+            found == code && message.starts_with("host1: ") && message.contains(words),
+            "{mishap:?}: {message}"
+        );
         let is_out = !matches!(mishap, Fails(Download) | Hangs(Download));
-        assert_eq!(site.cordoned(), Vec::from_iter(is_out.then_some("host1")), "{mishap:?}");
+        assert_eq!(
+            site.cordoned(),
+            Vec::from_iter(is_out.then_some("host1")),
+            "{mishap:?}"
+        );
         assert_eq!(desired(&site.c.state, "host1").update_order, None, "{mishap:?}");
         assert!(site.c.state.vms().all(|vm| vm.state() == VmState::Running));
         if matches!(mishap, Fails(_)) {
@@ -49,7 +70,11 @@ fn failure_pauses_the_run_at_its_host_and_a_resume_repeats_the_step() {
         }
 
         site.c.ok(resume(&[]));
-        assert_eq!((site.finish(), site.step("host2").is_out()), (RunState::Paused, false), "{mishap:?}");
+        assert_eq!(
+            (site.finish(), site.step("host2").is_out()),
+            (RunState::Paused, false),
+            "{mishap:?}"
+        );
 
         site.mishaps.clear();
         site.broken.clear();
@@ -57,8 +82,16 @@ fn failure_pauses_the_run_at_its_host_and_a_resume_repeats_the_step() {
         site.c.ok(Kind::RegisterHost(HostSpec { boot_id, ..healthy }));
         site.c.ok(resume(&[]));
         assert_eq!((site.finish(), site.most_out), (RunState::Done, 1), "{mishap:?}");
-        assert_eq!(site.done.iter().filter(|done| *done == "reboot host1").count(), 1, "{mishap:?}");
-        assert_eq!(["vm1-1", "vm1-2"].map(|vm| site.host_of(vm)), ["host1"; 2], "{mishap:?}");
+        assert_eq!(
+            site.done.iter().filter(|done| *done == "reboot host1").count(),
+            1,
+            "{mishap:?}"
+        );
+        assert_eq!(
+            ["vm1-1", "vm1-2"].map(|vm| site.host_of(vm)),
+            ["host1"; 2],
+            "{mishap:?}"
+        );
     }
 }
 
@@ -69,7 +102,11 @@ fn run_goes_on_without_a_failed_host_only_on_request() {
     assert!(site.run().remedy().unwrap().contains("--skip host1"));
     site.c.ok(resume(&["host1"]));
     assert_eq!(site.finish(), RunState::Done);
-    assert!(site.run().hosts[0].summary().starts_with("host1 was skipped: the host has not returned"));
+    assert!(
+        site.run().hosts[0]
+            .summary()
+            .starts_with("host1 was skipped: the host has not returned")
+    );
 }
 
 #[test]
@@ -83,13 +120,19 @@ fn removed_host_is_skipped() {
         name: "host1".into(),
         ..RemoveHostRequest::default()
     }));
-    assert_eq!((site.finish(), site.step("host1")), (RunState::Done, Step::Skipped));
+    assert_eq!(
+        (site.finish(), site.step("host1")),
+        (RunState::Done, Step::Skipped)
+    );
 }
 
 #[test]
 fn loss_or_drain_of_another_host_stops_the_run_before_each_further_step() {
     for (step, done) in [(Step::Draining, 0), (Step::Updating, 1), (Step::Rebooting, 2)] {
-        for (command, code) in [(host_down("host4"), Code::HostDown), (drain("host4", OnStuck::Fail), Code::Cordoned)] {
+        for (command, code) in [
+            (host_down("host4"), Code::HostDown),
+            (drain("host4", OnStuck::Fail), Code::Cordoned),
+        ] {
             let mut site = Site::new(4, 0);
             site.add_vm("db", "host1", |_| {});
             site.start(options(|options| options.hosts = names(&["host1", "host2"])));
@@ -98,7 +141,11 @@ fn loss_or_drain_of_another_host_stops_the_run_before_each_further_step() {
             assert_eq!((site.finish(), site.reason().0), (RunState::Paused, code));
             site.c.ok(resume(&[]));
             site.rounds(10);
-            assert_eq!((site.done.len(), site.step("host2")), (done, Step::Ready), "{step:?}");
+            assert_eq!(
+                (site.done.len(), site.step("host2")),
+                (done, Step::Ready),
+                "{step:?}"
+            );
             site.c.ok(resume(&["host4"]));
             assert_eq!(site.finish(), RunState::Done);
         }
@@ -114,9 +161,16 @@ fn run_gives_its_host_back_when_another_one_dies() {
         site.start(options(|_| {}));
         site.until_step("host1", step);
         site.c.ok(host_down("host3"));
-        assert_eq!((site.finish(), site.reason().0), (RunState::Paused, Code::HostDown));
+        assert_eq!(
+            (site.finish(), site.reason().0),
+            (RunState::Paused, Code::HostDown)
+        );
         site.settle();
-        assert_eq!((site.cordoned().len(), site.host_of("db")), (0, "host1"), "{step:?}");
+        assert_eq!(
+            (site.cordoned().len(), site.host_of("db")),
+            (0, "host1"),
+            "{step:?}"
+        );
         site.c.ok(resume(&["host3"]));
         assert_eq!(site.finish(), RunState::Done);
         assert_eq!(site.done.iter().filter(|done| *done == "reboot host1").count(), 1);
@@ -143,7 +197,10 @@ fn run_does_not_lift_a_cordon_that_a_user_has_set_since() {
             site.c.ok(command.clone());
             assert_eq!(site.finish(), expected, "{step:?} {command:?}");
             if expected == RunState::Paused {
-                assert_eq!((site.reason().0, site.cordoned()), (Code::Cordoned, vec!["host1"]));
+                assert_eq!(
+                    (site.reason().0, site.cordoned()),
+                    (Code::Cordoned, vec!["host1"])
+                );
                 assert!(!site.done.contains(&"reboot host1".to_owned()));
             }
         }
@@ -154,7 +211,8 @@ fn run_does_not_lift_a_cordon_that_a_user_has_set_since() {
 fn host_that_was_away_does_not_reboot_late_without_new_checks() {
     let order = |site: &Site| desired(&site.c.state, "host1").update_order;
     let mut site = Site::new(3, 0);
-    site.mishaps.insert("host1".into(), Mishap::Hangs(UpdateAction::Reboot));
+    site.mishaps
+        .insert("host1".into(), Mishap::Hangs(UpdateAction::Reboot));
     site.start(options(|_| {}));
     site.until_step("host1", Step::Rebooting);
     site.c.ok(host_down("host1"));
@@ -173,18 +231,27 @@ fn host_that_was_away_does_not_reboot_late_without_new_checks() {
 fn run_waits_for_controllers_heartbeats_and_witnesses_and_then_pauses() {
     type Obstacle = fn(&mut Site) -> &mut Vec<String>;
     let cases: [(Obstacle, &str); 3] = [
-        (|site| &mut site.missing_controllers, "not all controllers answer: host1"),
+        (
+            |site| &mut site.missing_controllers,
+            "not all controllers answer: host1",
+        ),
         (|site| &mut site.silent_hosts, "no recent heartbeat of host1"),
         (|site| &mut site.vital_hosts, "a reboot of host1 would freeze"),
     ];
     for (obstacle, words) in cases {
         for (step, done) in [(Step::Downloading, 0), (Step::Draining, 0), (Step::Updating, 1)] {
             let mut site = site_with_run(None);
-            site.add_vm("leased", "host2", |spec| spec.set_restart(RestartPolicy::OnFailure));
+            site.add_vm("leased", "host2", |spec| {
+                spec.set_restart(RestartPolicy::OnFailure)
+            });
             site.until_step("host1", step);
             obstacle(&mut site).push("host1".into());
             site.rounds(5);
-            assert!(site.run().hosts[0].summary().contains(words), "{:?}", site.run().hosts[0]);
+            assert!(
+                site.run().hosts[0].summary().contains(words),
+                "{:?}",
+                site.run().hosts[0]
+            );
             assert_eq!((site.finish(), site.done.len()), (RunState::Paused, done));
             assert!(site.reason().1.contains(words), "{:?}", site.reason());
             obstacle(&mut site).clear();
@@ -224,11 +291,23 @@ fn host_is_not_done_while_a_vm_that_ran_on_it_stays_off() {
     site.start(options(|options| options.set_on_stuck(OnStuck::Stop)));
     site.until_step("host1", Step::Updating);
     site.c.ok(licence("no"));
-    assert_eq!((site.finish(), site.step("host2")), (RunState::Paused, Step::Ready));
-    assert!(site.reason().1.starts_with("host1: db ran before the maintenance"), "{:?}", site.reason());
+    assert_eq!(
+        (site.finish(), site.step("host2")),
+        (RunState::Paused, Step::Ready)
+    );
+    assert!(
+        site.reason()
+            .1
+            .starts_with("host1: db ran before the maintenance"),
+        "{:?}",
+        site.reason()
+    );
     site.c.ok(licence("yes"));
     site.c.ok(resume(&[]));
-    assert_eq!((site.finish(), site.c.vm("db").state()), (RunState::Done, VmState::Running));
+    assert_eq!(
+        (site.finish(), site.c.vm("db").state()),
+        (RunState::Done, VmState::Running)
+    );
 }
 
 #[test]
@@ -236,7 +315,11 @@ fn failed_drain_pauses_the_run_before_the_update() {
     let mut site = site_with_run(None);
     site.busy.insert("vm1-1".into());
     assert_eq!((site.finish(), site.done.len()), (RunState::Paused, 0));
-    assert!(site.reason().1.starts_with("host1: the drain has failed: vm1-1"), "{:?}", site.reason());
+    assert!(
+        site.reason().1.starts_with("host1: the drain has failed: vm1-1"),
+        "{:?}",
+        site.reason()
+    );
     site.busy.clear();
     site.c.ok(resume(&[]));
     assert_eq!((site.finish(), site.host_of("vm1-2")), (RunState::Done, "host1"));
@@ -264,12 +347,13 @@ fn result_of_another_order_or_boot_changes_nothing() {
     };
     site.report_updates("host1", Some(result("1-1-1")));
     site.report_updates("host2", Some(result(&before.hosts[0].order.as_ref().unwrap().id)));
-    site.c.ok(Kind::ReportUpdates(drover_proto::v1::ReportUpdatesRequest {
-        host: "host1".into(),
-        boot_id: "an earlier boot".into(),
-        updates: Some(pending_updates()),
-        result: Some(result(&before.hosts[0].order.as_ref().unwrap().id)),
-    }));
+    site.c
+        .ok(Kind::ReportUpdates(drover_proto::v1::ReportUpdatesRequest {
+            host: "host1".into(),
+            boot_id: "an earlier boot".into(),
+            updates: Some(pending_updates()),
+            result: Some(result(&before.hosts[0].order.as_ref().unwrap().id)),
+        }));
     assert_eq!(*site.run(), before);
 }
 
@@ -298,13 +382,24 @@ fn apply_refuses_a_step_that_has_become_unsafe_since_it_was_planned() {
     };
     let mut site = site_with_run(None);
     site.until_step("host1", Step::Draining);
-    assert_eq!(site.c.refused(enter(&site, "host2", Step::Draining)), Code::Changed, "a second host");
-    assert_eq!(site.c.refused(enter(&site, "host1", Step::Updating)), Code::Maintenance, "it has guests");
+    assert_eq!(
+        site.c.refused(enter(&site, "host2", Step::Draining)),
+        Code::Changed,
+        "a second host"
+    );
+    assert_eq!(
+        site.c.refused(enter(&site, "host1", Step::Updating)),
+        Code::Maintenance,
+        "it has guests"
+    );
     assert_eq!(site.c.refused(enter(&site, "host1", Step::Done)), Code::Changed);
     site.missing_controllers = names(&["c1"]);
     site.settle();
     site.c.ok(host_down("host3"));
-    assert_eq!(site.c.refused(enter(&site, "host1", Step::Updating)), Code::HostDown);
+    assert_eq!(
+        site.c.refused(enter(&site, "host1", Step::Updating)),
+        Code::HostDown
+    );
 }
 
 #[test]
@@ -313,11 +408,12 @@ fn restore_of_the_cluster_aborts_the_run_of_its_backup() {
     site.until_step("host1", Step::Updating);
     let data = site.c.state.encode();
     let mut new = Site::new(0, 0);
-    new.c.ok(Kind::RestoreCluster(drover_proto::v1::RestoreClusterRequest {
-        total: data.len() as u64,
-        data,
-        ..Default::default()
-    }));
+    new.c
+        .ok(Kind::RestoreCluster(drover_proto::v1::RestoreClusterRequest {
+            total: data.len() as u64,
+            data,
+            ..Default::default()
+        }));
     assert_eq!(new.run().state(), RunState::Aborted);
     assert_eq!(desired(&new.c.state, "host1").update_order, None);
 }

@@ -53,16 +53,33 @@ fn leave(client: &str) -> Kind {
 #[test]
 fn result_says_whether_the_command_has_rebooted_the_host() {
     let mut site = site_at_command();
-    assert_eq!(desired(&site.c.state, "host1").update_order, None, "the agent gets no order");
+    assert_eq!(
+        desired(&site.c.state, "host1").update_order,
+        None,
+        "the agent gets no order"
+    );
     site.c.ok(result_for(&site, "host1", false));
     site.rounds(4);
-    assert_eq!(site.step("host1"), Step::Rebooting, "it may still begin to reboot");
+    assert_eq!(
+        site.step("host1"),
+        Step::Rebooting,
+        "it may still begin to reboot"
+    );
     site.begin_reboot("host1");
     site.until_step("host2", Step::Updating);
     site.c.ok(result_for(&site, "host2", false));
     site.until_step("host2", Step::Done);
-    let results: Vec<String> = site.run().hosts[..2].iter().map(|entry| entry.summary()).collect();
-    assert_eq!(results, ["host1 is done: rebooted into kernel 6.1.0-2", "host2 is done: not rebooted"]);
+    let results: Vec<String> = site.run().hosts[..2]
+        .iter()
+        .map(|entry| entry.summary())
+        .collect();
+    assert_eq!(
+        results,
+        [
+            "host1 is done: rebooted into kernel 6.1.0-2",
+            "host2 is done: not rebooted"
+        ]
+    );
 }
 
 #[test]
@@ -95,14 +112,26 @@ fn same_command_continues_after_a_failure_and_repeats_no_finished_host() {
     site.until_step("host2", Step::Updating);
     let late = result_for(&site, "host2", false);
     site.c.ok(result_for(&site, "host2", true));
-    assert_eq!(site.reason(), (Code::Exec, "host2: the command failed (exit status: 255)"));
+    assert_eq!(
+        site.reason(),
+        (Code::Exec, "host2: the command failed (exit status: 255)")
+    );
     site.c.ok(leave("first"));
-    assert_eq!((site.reason().0, site.run().hosts[1].output.as_str()), (Code::Exec, "ssh: no route"));
-    assert_eq!(site.c.refused(start_by(&site, ("second", "other"), "", false)), Code::Maintenance);
+    assert_eq!(
+        (site.reason().0, site.run().hosts[1].output.as_str()),
+        (Code::Exec, "ssh: no route")
+    );
+    assert_eq!(
+        site.c.refused(start_by(&site, ("second", "other"), "", false)),
+        Code::Maintenance
+    );
     site.c.ok(start_by(&site, ("second", "patch"), "", false));
     site.until_step("host2", Step::Updating);
     site.c.ok(late);
-    assert_eq!([site.step("host1"), site.step("host2")], [Step::Done, Step::Updating]);
+    assert_eq!(
+        [site.step("host1"), site.step("host2")],
+        [Step::Done, Step::Updating]
+    );
     assert_eq!((site.run().number, site.most_out), (1, 1));
 }
 
@@ -110,13 +139,20 @@ fn same_command_continues_after_a_failure_and_repeats_no_finished_host() {
 fn second_client_gets_the_run_only_when_the_first_is_gone() {
     for anew in [false, true] {
         let mut site = site_at_command();
-        assert_eq!(site.c.refused(start_by(&site, ("second", "patch"), "", anew)), Code::ClientActive);
+        assert_eq!(
+            site.c.refused(start_by(&site, ("second", "patch"), "", anew)),
+            Code::ClientActive
+        );
         site.c.ok(leave("second"));
         assert_eq!(site.run().state(), RunState::Running);
         let of_first = result_for(&site, "host1", false);
         site.c.ok(start_by(&site, ("second", "patch"), "first", anew));
         site.until_step("host1", Step::Updating);
-        assert_ne!(result_for(&site, "host1", false), of_first, "the command is due again");
+        assert_ne!(
+            result_for(&site, "host1", false),
+            of_first,
+            "the command is due again"
+        );
         assert_eq!((site.run().number, site.most_out), (1 + u64::from(anew), 1));
     }
 }
@@ -126,8 +162,14 @@ fn run_drains_no_host_without_its_client() {
     let mut site = site_at_command();
     site.c.ok(result_for(&site, "host1", false));
     site.client_silence_ms = 10_000;
-    assert_eq!((site.finish(), site.reason().0), (RunState::Paused, Code::ClientLost));
-    assert_eq!([site.step("host1"), site.step("host2")], [Step::Done, Step::Ready]);
+    assert_eq!(
+        (site.finish(), site.reason().0),
+        (RunState::Paused, Code::ClientLost)
+    );
+    assert_eq!(
+        [site.step("host1"), site.step("host2")],
+        [Step::Done, Step::Ready]
+    );
     assert!(site.run().remedy().unwrap().contains("--exec"));
 }
 
@@ -163,7 +205,10 @@ fn run_that_was_idle_for_a_day_is_continued_only_on_request() {
     site.until_step("host1", Step::Done);
     site.c.now_ms += 25 * 3_600_000;
     let fault = site.c.fault(start_by(&site, ("second", "patch"), "", false));
-    assert!(fault.code == Code::Maintenance && fault.message.contains("--anew"), "{fault}");
+    assert!(
+        fault.code == Code::Maintenance && fault.message.contains("--anew"),
+        "{fault}"
+    );
     site.c.ok(resume(&[]));
     site.c.ok(start_by(&site, ("second", "patch"), "", false));
     site.until_step("host2", Step::Updating);

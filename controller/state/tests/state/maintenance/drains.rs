@@ -50,8 +50,15 @@ fn drain_avoids_a_host_that_has_failed_for_another_vm() {
     site.broken.insert("host2".into());
     site.c.ok(drain("host1", OnStuck::Fail));
     site.settle();
-    let failures = site.c.state.migrations().filter(|migration| migration.to == "host2");
-    assert_eq!((shown(&site, "host1").phase(), failures.count()), (DrainPhase::Empty, 1));
+    let failures = site
+        .c
+        .state
+        .migrations()
+        .filter(|migration| migration.to == "host2");
+    assert_eq!(
+        (shown(&site, "host1").phase(), failures.count()),
+        (DrainPhase::Empty, 1)
+    );
 }
 
 #[test]
@@ -61,7 +68,10 @@ fn failed_drain_names_the_hosts_that_it_has_tried() {
     site.c.ok(drain("host1", OnStuck::Fail));
     site.rounds(2);
     let wait = &shown(&site, "host1").waits[0].message;
-    assert!(wait.starts_with("migration m1 of db to host2 has failed"), "{wait}");
+    assert!(
+        wait.starts_with("migration m1 of db to host2 has failed"),
+        "{wait}"
+    );
     site.settle();
     let why = shown(&site, "host1").reason.unwrap().message;
     assert!(why.contains("every suitable host (host2, host3)"), "{why}");
@@ -98,9 +108,18 @@ fn drain_reports_a_stopped_guest_that_does_not_run_again() {
     site.c.ok(drain("host1", OnStuck::Stop));
     site.settle();
     let entry = &shown(&site, "host1").vms[0];
-    assert!(entry.was_stopped && entry.to.is_empty() && entry.reason.is_none(), "{entry:?}");
-    let empty = (site.c.state.events_after(0, usize::MAX)).find(|event| event.kind == "host.empty").unwrap();
-    assert!(empty.message.ends_with("have yet to run again: db"), "{}", empty.message);
+    assert!(
+        entry.was_stopped && entry.to.is_empty() && entry.reason.is_none(),
+        "{entry:?}"
+    );
+    let empty = (site.c.state.events_after(0, usize::MAX))
+        .find(|event| event.kind == "host.empty")
+        .unwrap();
+    assert!(
+        empty.message.ends_with("have yet to run again: db"),
+        "{}",
+        empty.message
+    );
     site.until(|site| site.c.vm("db").state() == VmState::Failed);
     let why = shown(&site, "host1").vms[0].reason.clone().unwrap();
     assert_eq!(why.code, Code::KernelInvalid.as_str());
@@ -116,13 +135,20 @@ fn guest_that_ignores_its_shutdown_migrates_and_returns() {
         site.c.ok(shut_down(force_after_ms));
         site.c.ok(drain("host1", OnStuck::Fail));
         site.rounds(3);
-        assert_eq!((site.host_of("db"), shown(&site, "host1").phase()), ("host2", DrainPhase::Empty));
+        assert_eq!(
+            (site.host_of("db"), shown(&site, "host1").phase()),
+            ("host2", DrainPhase::Empty)
+        );
         site.c.ok(restore_host("host1"));
         site.settle();
         assert_eq!(site.host_of("db"), "host1");
         site.deaf.clear();
         site.round();
-        assert_eq!(site.c.vm("db").state(), VmState::Stopped, "the shutdown still holds");
+        assert_eq!(
+            site.c.vm("db").state(),
+            VmState::Stopped,
+            "the shutdown still holds"
+        );
     }
 }
 
@@ -133,7 +159,9 @@ fn migration_does_not_repeat_a_shutdown_that_the_guest_has_received() {
         let mut site = site_with_db(2);
         site.deaf.insert("db".into());
         site.c.ok(shut_down(0));
-        let Kind::ReportVm(mut running) = report("host1", "db", 1, VmState::Running) else { unreachable!() };
+        let Kind::ReportVm(mut running) = report("host1", "db", 1, VmState::Running) else {
+            unreachable!()
+        };
         running.devices.get_or_insert_default().power_button_seq = power_button_seq;
         site.c.ok(Kind::ReportVm(running));
         site.c.ok(drain("host1", OnStuck::Fail));
@@ -147,8 +175,14 @@ fn migration_does_not_repeat_a_shutdown_that_the_guest_has_received() {
 #[test]
 fn drain_names_at_once_what_holds_it_up() {
     let cases = [
-        (shut_down(60_000), "db is shutting down, and is forced off after 60 s; `ctl vm stop db`"),
-        (take("db", "nightly"), "of db is being taken; wait until it is complete, or delete it"),
+        (
+            shut_down(60_000),
+            "db is shutting down, and is forced off after 60 s; `ctl vm stop db`",
+        ),
+        (
+            take("db", "nightly"),
+            "of db is being taken; wait until it is complete, or delete it",
+        ),
         (report("host1", "db", 1, VmState::Paused), "db is paused"),
         (stop("db"), "db waits for a report of its host"),
     ];
@@ -158,7 +192,10 @@ fn drain_names_at_once_what_holds_it_up() {
         site.c.ok(drain("host1", OnStuck::Fail));
         site.lead();
         let waits = shown(&site, "host1").waits;
-        assert!(matches!(&waits[..], [why] if why.message.contains(words)), "{waits:?}");
+        assert!(
+            matches!(&waits[..], [why] if why.message.contains(words)),
+            "{waits:?}"
+        );
         site.c.now_ms = shown(&site, "host1").deadline_ms;
         site.lead();
         let why = shown(&site, "host1").reason.unwrap().message;
@@ -168,7 +205,11 @@ fn drain_names_at_once_what_holds_it_up() {
 
 #[test]
 fn move_or_pin_after_a_drain_wins_over_the_restore() {
-    for (decision, end) in [(plan("db", "host3"), "host3"), (pin("db", "host2"), "host2"), (pin("db", "host1"), "host1")] {
+    for (decision, end) in [
+        (plan("db", "host3"), "host3"),
+        (pin("db", "host2"), "host2"),
+        (pin("db", "host1"), "host1"),
+    ] {
         let mut site = site_with_db(3);
         site.c.ok(drain("host1", OnStuck::Fail));
         site.settle();

@@ -3,12 +3,12 @@
 use drover_proto::Code;
 use drover_proto::v1::command::Kind;
 use drover_proto::v1::{
-    CephDaemon, CephGateStep, CephPhase, HostSpec, MaintenanceState as RunState, MaintenanceStep as Step, UpdateAction,
+    CephDaemon, CephGateStep, CephPhase, HostSpec, MaintenanceState as RunState, MaintenanceStep as Step,
+    UpdateAction,
 };
 
 use super::site::*;
-use crate::ceph::support::{FSID, gate, join, monitor, note, osd};
-use crate::common::*;
+use crate::ceph::support::{FSID, gate, join, monitor, note, osd, pool_created};
 
 fn site_paused_without_kvm() -> Site {
     let mut site = Site::new(3, 0);
@@ -24,8 +24,15 @@ fn later_runs_refuse_the_host_that_an_earlier_one_has_broken() {
     for _ in 0..2 {
         site.c.ok(abort_run());
         site.start(options(|_| {}));
-        assert_eq!((site.finish(), site.step("host2")), (RunState::Paused, Step::Ready));
-        assert!(site.reason().1.contains("maintenance: KVM;"), "{:?}", site.reason());
+        assert_eq!(
+            (site.finish(), site.step("host2")),
+            (RunState::Paused, Step::Ready)
+        );
+        assert!(
+            site.reason().1.contains("maintenance: KVM;"),
+            "{:?}",
+            site.reason()
+        );
     }
 }
 
@@ -43,7 +50,10 @@ fn lost_cpu_feature_counts_only_if_a_vm_uses_it() {
         let mut site = Site::new(2, 0);
         let offer = |site: &mut Site, host: &str, features: &[&str]| {
             let optional_cpu_features = names(features);
-            site.c.ok(Kind::RegisterHost(HostSpec { optional_cpu_features, ..site.spec(host) }));
+            site.c.ok(Kind::RegisterHost(HostSpec {
+                optional_cpu_features,
+                ..site.spec(host)
+            }));
         };
         offer(&mut site, "host1", &["pcid"]);
         offer(&mut site, "host2", if is_used { &["pcid"] } else { &[] });
@@ -68,7 +78,13 @@ fn vms_that_cannot_return_are_named_and_pause_the_run_once_if_the_host_stays_emp
         site.c.ok(Kind::RegisterHost(spec));
         assert_eq!(site.finish(), expected);
         if expected == RunState::Paused {
-            assert!(site.reason().1.contains("no VM could return to the host: big, small"), "{:?}", site.reason());
+            assert!(
+                site.reason()
+                    .1
+                    .contains("no VM could return to the host: big, small"),
+                "{:?}",
+                site.reason()
+            );
             site.c.ok(resume(&[]));
             assert_eq!(site.finish(), RunState::Done);
         }
@@ -78,6 +94,18 @@ fn vms_that_cannot_return_are_named_and_pause_the_run_once_if_the_host_stays_emp
     }
 }
 
+#[test]
+fn guest_that_is_too_busy_to_return_does_not_pause_the_run() {
+    let mut site = Site::new(2, 1);
+    site.start(options(|options| options.hosts = names(&["host1"])));
+    site.until_step("host1", Step::Rebooting);
+    site.busy.insert("vm1-1".into());
+    assert_eq!(
+        (site.finish(), &site.run().hosts[0].stayed),
+        (RunState::Done, &names(&["vm1-1"]))
+    );
+}
+
 /// A run on three storage hosts, in which host1 has passed Ceph's gate.
 fn storage_site() -> Site {
     let mut site = Site::new(3, 0);
@@ -85,6 +113,7 @@ fn storage_site() -> Site {
         site.c.ok(join(number, monitor(number, CephPhase::Ready)));
         site.c.ok(join(number, osd(number, CephPhase::Ready)));
     }
+    site.c.ok(pool_created());
     site.start(options(|_| {}));
     site.until_step("host1", Step::Draining);
     site.c.ok(gate(&site.c.state, "host1", CephGateStep::Take));
@@ -95,16 +124,27 @@ fn storage_site() -> Site {
 #[test]
 fn host_is_not_done_while_its_ceph_daemon_is_down_even_without_the_permit() {
     let report = |site: &mut Site, reported_down| {
-        let daemon = CephDaemon { reported_down, ..osd(1, CephPhase::Ready) };
-        site.c.ok(note(&site.c.state, FSID, |note| note.changed = vec![daemon]));
+        let daemon = CephDaemon {
+            reported_down,
+            ..osd(1, CephPhase::Ready)
+        };
+        site.c
+            .ok(note(&site.c.state, FSID, |note| note.changed = vec![daemon]));
     };
     let mut site = storage_site();
     site.until_step("host1", Step::Refilling);
     report(&mut site, true);
     site.c.ok(gate(&site.c.state, "host1", CephGateStep::Release));
     for _ in 0..2 {
-        assert_eq!((site.finish(), site.step("host2")), (RunState::Paused, Step::Ready));
-        assert!(site.reason().1.contains("Ceph daemon osd.1 is down"), "{:?}", site.reason());
+        assert_eq!(
+            (site.finish(), site.step("host2")),
+            (RunState::Paused, Step::Ready)
+        );
+        assert!(
+            site.reason().1.contains("Ceph daemon osd.1 is down"),
+            "{:?}",
+            site.reason()
+        );
         site.c.ok(resume(&[]));
     }
     report(&mut site, false);
@@ -114,9 +154,17 @@ fn host_is_not_done_while_its_ceph_daemon_is_down_even_without_the_permit() {
 #[test]
 fn no_storage_host_is_drained_while_a_skipped_one_holds_the_permit() {
     let mut site = storage_site();
-    site.mishaps.insert("host1".into(), Mishap::Fails(UpdateAction::Install));
+    site.mishaps
+        .insert("host1".into(), Mishap::Fails(UpdateAction::Install));
     site.finish();
     site.c.ok(resume(&["host1"]));
-    assert_eq!((site.finish(), site.reason().0, site.most_out), (RunState::Paused, Code::CephUnsafe, 1));
-    assert!(site.reason().1.contains("`ctl host restore host1`"), "{:?}", site.reason());
+    assert_eq!(
+        (site.finish(), site.reason().0, site.most_out),
+        (RunState::Paused, Code::CephUnsafe, 1)
+    );
+    assert!(
+        site.reason().1.contains("`ctl host restore host1`"),
+        "{:?}",
+        site.reason()
+    );
 }

@@ -12,7 +12,9 @@ use drover_proto::v1::{
 use drover_proto::{ApiError, Code};
 use drover_state::levels::FEATURE_LEVEL;
 use drover_state::maintenance::{self, Facts};
-use drover_state::{State, broken_references, drain_steps, epoch_of, host_of, into_result, occupies, placement};
+use drover_state::{
+    State, broken_references, drain_steps, epoch_of, host_of, into_result, occupies, placement,
+};
 
 use crate::common::*;
 
@@ -111,7 +113,9 @@ impl Site {
             state: State::default(),
             now_ms: 1_000,
         };
-        c.ok(Kind::RaiseFeatureLevel(RaiseFeatureLevel { level: FEATURE_LEVEL }));
+        c.ok(Kind::RaiseFeatureLevel(RaiseFeatureLevel {
+            level: FEATURE_LEVEL,
+        }));
         let mut updates = BTreeMap::new();
         for host in (1..=hosts).map(|number| format!("host{number}")) {
             c.ok(Kind::RegisterHost(HostSpec {
@@ -199,7 +203,9 @@ impl Site {
 
     pub fn cordoned(&self) -> Vec<&str> {
         let hosts = self.c.state.hosts().filter(|host| host.cordon.is_some());
-        hosts.map(|host| host.spec.as_ref().unwrap().name.as_str()).collect()
+        hosts
+            .map(|host| host.spec.as_ref().unwrap().name.as_str())
+            .collect()
     }
 
     /// The target of each migration of the VM, in order.
@@ -221,8 +227,9 @@ impl Site {
 
     /// The leader's next command for the run.
     pub fn plan(&self) -> Option<Kind> {
-        let has_heard =
-            |host: &str, _| self.c.state.host_is_up(host) && !self.silent_hosts.iter().any(|silent| silent == host);
+        let has_heard = |host: &str, _| {
+            self.c.state.host_is_up(host) && !self.silent_hosts.iter().any(|silent| silent == host)
+        };
         let facts = Facts {
             now_ms: self.c.now_ms,
             leading_ms: u64::MAX,
@@ -238,10 +245,14 @@ impl Site {
     /// Applies the leader's commands, none of which may be refused.
     pub fn lead(&mut self) {
         for _ in 0..ROUNDS_MAX {
-            let next = self.plan().or_else(|| drain_steps::plan(&self.c.state, self.c.now_ms).pop());
+            let next = self
+                .plan()
+                .or_else(|| drain_steps::plan(&self.c.state, self.c.now_ms).pop());
             let Some(next) = next else { return };
-            self.as_leader(next.clone()).unwrap_or_else(|fault| panic!("{next:?}: {fault}"));
-            self.advances.extend(matches!(next, Kind::AdvanceMaintenance(_)).then_some(next));
+            self.as_leader(next.clone())
+                .unwrap_or_else(|fault| panic!("{next:?}: {fault}"));
+            self.advances
+                .extend(matches!(next, Kind::AdvanceMaintenance(_)).then_some(next));
             let is_out = |host: &&drover_proto::v1::Host| host.cordon.is_some() || !host.is_reachable();
             self.most_out = self.most_out.max(self.c.state.hosts().filter(is_out).count());
         }
@@ -289,7 +300,8 @@ impl Site {
         use drover_proto::v1::DrainPhase::{Moving, Returning};
         self.until(|site| {
             let mut drains = site.c.state.hosts_with_drains().map(drover_state::drain_phase);
-            site.c.state.active_migrations().next().is_none() && !drains.any(|phase| matches!(phase, Moving | Returning))
+            site.c.state.active_migrations().next().is_none()
+                && !drains.any(|phase| matches!(phase, Moving | Returning))
         });
     }
 
@@ -301,10 +313,15 @@ impl Site {
             } else if self.busy.contains(&migration.vm) {
                 self.c.ok(abort(id, to, Code::NoConvergence));
             } else {
-                let addr = if migration.is_upgrade() { drover_proto::LOCAL_ADDR } else { "127.0.0.1:9000" };
+                let addr = if migration.is_upgrade() {
+                    drover_proto::LOCAL_ADDR
+                } else {
+                    "127.0.0.1:9000"
+                };
                 self.c.ok(advance(id, MigrationPhase::Preparing, ""));
                 self.c.ok(advance(id, MigrationPhase::PreCopy, addr));
-                let Kind::CommitHandover(mut hand_over) = commit(id, to, &migration.vm, migration.epoch) else {
+                let Kind::CommitHandover(mut hand_over) = commit(id, to, &migration.vm, migration.epoch)
+                else {
                     unreachable!()
                 };
                 hand_over.vmm = self.spec(to).vmm;
@@ -320,10 +337,12 @@ impl Site {
             let (name, host, epoch) = (&spec.name, host_of(&vm), epoch_of(&vm));
             let obeys = vm.shutdown != 0 && !self.deaf.contains(name);
             let command = match vm.state() {
-                VmState::Pending => match placement::select_host(&self.c.state, spec, placement::Purpose::Start) {
-                    Ok(host) => place(name, &host, epoch),
-                    Err(fault) => pending(name, &fault.message),
-                },
+                VmState::Pending => {
+                    match placement::select_host(&self.c.state, spec, placement::Purpose::Start) {
+                        Ok(host) => place(name, &host, epoch),
+                        Err(fault) => pending(name, &fault.message),
+                    }
+                }
                 VmState::Starting if self.broken.contains(host) => report(host, name, epoch, VmState::Failed),
                 VmState::Starting => report(host, name, epoch, VmState::Running),
                 VmState::Stopping => report(host, name, epoch, VmState::Stopped),
@@ -344,8 +363,12 @@ impl Site {
         if self.rebooting.contains(host) && mishap != Some(Mishap::NeverReturns) {
             return self.boot(host);
         }
-        let order = (self.c.state.host_is_up(host)).then(|| drover_state::desired(&self.c.state, host).update_order);
-        let Some(order) = order.flatten().filter(|order| mishap != Some(Mishap::Hangs(order.action()))) else {
+        let order =
+            (self.c.state.host_is_up(host)).then(|| drover_state::desired(&self.c.state, host).update_order);
+        let Some(order) = order
+            .flatten()
+            .filter(|order| mishap != Some(Mishap::Hangs(order.action())))
+        else {
             return;
         };
         let (action, updates) = (order.action(), self.updates.get_mut(host).unwrap());
