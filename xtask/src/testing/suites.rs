@@ -667,6 +667,12 @@ pub const SUITES: &[Suite] = &[
         ]),
     },
     Suite {
+        name: "maintenance",
+        tier: Tier::Rotating,
+        minutes: 4,
+        content: Content::Tests(&[cluster!("hosted_ceph::maintenance::", Guest).timeout_minutes(16)]),
+    },
+    Suite {
         name: "dist",
         tier: Tier::Rotating,
         minutes: 4,

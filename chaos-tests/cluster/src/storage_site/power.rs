@@ -98,6 +98,13 @@ impl Site {
         });
     }
 
+    /// Moves a host's writers to the next host, as a drain moves guests.
+    pub fn move_writers_from(&mut self, host: &str) {
+        for writer in self.writers.iter_mut().filter(|writer| writer.host() == host) {
+            writer.run_on(&self.lab, next(host));
+        }
+    }
+
     fn ssh_request(&self) -> PathBuf {
         self.lab.folder().join("shared/ssh")
     }
@@ -119,9 +126,7 @@ impl Site {
         let command = request.strip_prefix(&format!("root@{} ", address(host)));
         let command = command.unwrap_or_else(|| panic!("expected a command for {host}: {request}"));
         self.await_writes();
-        for writer in self.writers.iter_mut().filter(|writer| writer.host() == host) {
-            writer.run_on(&self.lab, next(host));
-        }
+        self.move_writers_from(host);
         self.await_writes();
         self.on(host).run(command);
         self.lab.await_off(host);

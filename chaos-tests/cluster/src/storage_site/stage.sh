@@ -22,7 +22,7 @@ cp "$here/prepare.sh" "$here/ssh.sh" "$here/without-kvm.sh" "$folder/installed/"
 exec 9> "$cache/lock"
 flock 9
 cd "$here/../../../.."
-key=$(cat Cargo.toml deploy/debian/* deploy/systemd/* xtask/src/dist.rs xtask/src/dist/* /var/lib/dpkg/status | sha256sum | cut -c -16)
+key=$(cat Cargo.toml deploy/debian/* deploy/systemd/* deploy/update/* xtask/src/dist.rs xtask/src/dist/* /var/lib/dpkg/status | sha256sum | cut -c -16)
 packages=$cache/packages-$key
 if [ ! -d "$packages" ]; then
   rm -rf "$cache"/packages-*

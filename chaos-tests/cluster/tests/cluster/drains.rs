@@ -120,6 +120,24 @@ fn a_drain_ends_with_a_reason_when_nothing_can_take_a_vm_and_stops_it_where_that
 }
 
 #[test]
+fn a_drain_tries_another_target_after_a_failure_instead_of_stopping_the_guest() {
+    let Some(cluster) = cluster() else { return };
+    let mut console = boot(&cluster, 1, STEADY);
+    let (client, home) = (&cluster.client, host_name(0));
+    // The controllers still reach host2, which is the first choice.
+    cluster.cut_hosts(0, 1);
+    client
+        .drain_host(&home, OnStuck::Stop)
+        .expect("it can be drained");
+    await_phase(&cluster, &home, DrainPhase::Empty);
+    let migrations = client.migrations().expect("they are listed");
+    let targets: Vec<&str> = migrations.iter().rev().map(|migration| &*migration.to).collect();
+    assert_eq!(targets, ["host2", "host3"], "{migrations:?}");
+    assert_done(&client.await_end(&migrations[0].id));
+    assert_sound_at_the_end(&cluster, &mut console);
+}
+
+#[test]
 fn a_drain_throttles_a_guest_that_writes_faster_than_the_link() {
     const LINK_MBIT_S: u32 = 200;
     let Some(cluster) = cluster() else { return };

@@ -6,6 +6,7 @@ mod foreign;
 mod gate;
 mod hosts;
 mod join;
+mod maintenance;
 mod outages;
 mod quick_start;
 

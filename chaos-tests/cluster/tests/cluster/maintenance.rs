@@ -1,10 +1,14 @@
-//! `ctl maintenance run` over all hosts while a guest writes, ended at each of its steps.
+//! `ctl maintenance run --exec` over all hosts while a guest writes, with a client that is ended at each step.
 
 use std::collections::BTreeSet;
 use std::fs;
 use std::io::{BufRead, BufReader};
 use std::path::Path;
 use std::process::Stdio;
+
+use nix::sys::signal::{Signal, kill};
+use nix::unistd::Pid;
+use serde_json::Value;
 
 use super::*;
 
@@ -13,8 +17,12 @@ use super::*;
 const EXEC: &str = r#"until [ -e "$FOLDER/$DROVER_HOST" ]; do kill -0 $PPID || exit 1; sleep 0.1; done
 echo "$DROVER_HOST" >> "$FOLDER/done""#;
 
-/// Runs `ctl` and kills it at the first line that no earlier run was killed at. Returns whether it came to its end.
-fn run_until_new(cluster: &Cluster, folder: &Path, states: &mut BTreeSet<String>) -> bool {
+/// What `ctl` prints after the name of a host whose command is due.
+const RUNS_COMMAND: &str = " is drained, and is being updated";
+
+/// Runs `ctl`, and ends it at the first line that no earlier one was ended at. Only the command of host2 gets SIGKILL, because the
+/// cluster then waits ten seconds for the client.
+fn run_until_new(cluster: &Cluster, folder: &Path, states: &mut BTreeSet<String>) {
     let mut child = cluster
         .ctl()
         .args(["maintenance", "run", "--settle", "1s", "--exec"])
@@ -25,21 +33,33 @@ fn run_until_new(cluster: &Cluster, folder: &Path, states: &mut BTreeSet<String>
         .spawn()
         .expect("ctl starts");
     let said = BufReader::new(child.stderr.take().expect("it is piped"));
-    for line in said.lines() {
-        let line = line.expect("ctl writes text");
+    let mut lines = said.lines().map(|line| line.expect("ctl writes text"));
+    let new = lines.find(|line| {
         assert!(!line.starts_with("error"), "{line}");
-        if states.insert(line.clone()) {
-            child.kill().expect("it is this test's");
-            let status = child.wait().expect("it was killed");
-            println!("{status} after: {line}");
-            if let Some(host) = line.strip_suffix(" is drained; running the command") {
-                fs::write(folder.join(host), "").expect("it can be written");
-            }
-            // After its last line it may have ended before the kill. Another run would begin anew.
-            return status.success();
-        }
+        states.insert(line.clone())
+    });
+    let Some(line) = new else {
+        return assert!(child.wait().expect("it ends").success());
+    };
+    let host = line.strip_suffix(RUNS_COMMAND);
+    let signal = match host {
+        Some("host2") => Signal::SIGKILL,
+        _ => Signal::SIGINT,
+    };
+    let pid = Pid::from_raw(child.id().try_into().expect("a process id"));
+    kill(pid, signal).expect("it is this test's");
+    println!("{} after: {line}", child.wait().expect("it ends"));
+    if let Some(host) = host {
+        fs::write(folder.join(host), "").expect("it can be written");
     }
-    child.wait().expect("it ends").success()
+}
+
+/// Whether the first run is done. It may have ended just before its client, and the next client would begin anew.
+fn is_done(cluster: &Cluster) -> bool {
+    let run: Value =
+        serde_json::from_str(&scratch::ctl(cluster, "maintenance status -o json")).expect("JSON");
+    assert!(run.is_null() || run["number"] == 1, "{run}");
+    run["state"] == "done"
 }
 
 #[test]
@@ -57,13 +77,12 @@ fn a_maintenance_run_that_is_killed_at_each_step_goes_on_and_ends_with_all_hosts
     fs::create_dir(&folder).expect("a folder");
 
     let mut states = BTreeSet::new();
-    let mut kills = 0;
-    while !run_until_new(&cluster, &folder, &mut states) {
-        kills += 1;
-        assert!(kills < 100, "it never ends: {states:?}");
+    while !is_done(&cluster) {
+        run_until_new(&cluster, &folder, &mut states);
+        assert!(states.len() < 100, "it never ends: {states:?}");
     }
     // Each host is emptied, looked after, waited for and given back.
-    assert!(kills >= 4 * HOSTS, "{states:?}");
+    assert!(states.len() >= 4 * HOSTS, "{states:?}");
     let done = fs::read_to_string(folder.join("done")).expect("the command has run");
     let done: BTreeSet<&str> = done.lines().collect();
     assert_eq!(done.len(), HOSTS, "{done:?}");
@@ -95,11 +114,11 @@ fn a_run_gives_up_on_a_command_that_never_ends_drains_two_hosts_at_once_and_leav
     };
     let (code, said) = run("--hosts host2 --timeout 3s", "exec sleep 600");
     assert!(
-        code == Some(7) && said.contains("again to continue"),
+        code == Some(7) && said.contains("continue with the same `ctl maintenance run --exec` command"),
         "{code:?}: {said}"
     );
 
-    // The first two wait for each other. The last installs another VMM on host1, to which the VM has returned by then.
+    // The first two wait for each other. The last installs another VMM on host1, after the VM has returned there.
     assert_eq!(cluster.await_runs_exactly_once(VM).0, 0);
     let new = super::upgrade::another_build(&cluster.vmm_program(), 1);
     fs::write(cluster.scratch().join("new"), new).expect("it can be written");
@@ -107,9 +126,10 @@ fn a_run_gives_up_on_a_command_that_never_ends_drains_two_hosts_at_once_and_leav
         r#"touch "$DROVER_HOST.empty"
         until [ -e host1.empty ] && [ -e host2.empty ]; do sleep 0.1; done
         [ "$DROVER_HOST" = host3 ] || exit 0
+        until {ctl:?} maintenance status | grep -q 'host1 is done'; do sleep 0.1; done
         chmod +x new && mv new host1/drover-vmm
-        until {:?} vm show {VM} -o json | grep -q '"upgrade_due": true'; do sleep 0.1; done"#,
-        cluster.ctl().get_program()
+        until {ctl:?} vm show {VM} -o json | grep -q '"upgrade_due": true'; do sleep 0.1; done"#,
+        ctl = cluster.ctl().get_program()
     );
     let (code, said) = run("--anew --parallel 2 --timeout 2m", &exec);
     assert_eq!(code, Some(0), "{said}");

@@ -1,7 +1,7 @@
 //! docs/getting-started/quickstart.md, typed on three machines with packages of the tests' programs; then the rest of the packages' life.
 //!
 //! A fourth machine tries bad tokens and joins as a host. It is one test because each step needs the cluster of the step before.
-//! These machines have only local pools, and run the probe. `hosted_ceph::quick_start` types the sections that need Ceph, and
+//! These machines have only local pools, and run the probe. The tests of `hosted_ceph` type the sections that need Ceph, and
 //! `ctl`'s test `dev_linux` those that need Linux.
 
 use std::fs;
@@ -154,7 +154,7 @@ fn install(lab: &Lab) {
     assert_refused(
         lab,
         "node1",
-        "systemctl is-active drover-controller drover-agent drover-leave",
+        "systemctl is-active drover-controller drover-agent drover-leave drover-update.socket",
         "inactive",
     );
     let files = lab.on(
@@ -170,6 +170,9 @@ fn install(lab: &Lab) {
         "tmpfiles.d/drover-hardware.conf",
         "60-drover.link",
         "/usr/bin/drover-backup",
+        "drover-update.socket",
+        "drover-update@.service",
+        "/usr/lib/drover/update-apt",
     ] {
         assert_has(&files, file);
     }

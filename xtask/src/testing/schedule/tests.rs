@@ -22,11 +22,8 @@ const MEASURED: &[(&str, &[u64])] = &[
     ("backup-stores", &[5; 55]),
     ("ceph-disks", &[388]),
     ("ceph-foreign", &[152]),
-    ("ceph-gate", &[344]),
     ("ceph-hosts", &[352]),
     ("ceph-outages", &[265]),
-    // With KVM it also types the commands for a VM, for which this allows two minutes.
-    ("ceph-quick-start", &[291 + 120]),
     ("ceph-stalls", &[21, 67, 29, 77]),
     ("demo", &[176, 67]),
     ("dist", &[223]),
@@ -55,6 +52,10 @@ const MEASURED: &[(&str, &[u64])] = &[
             12, 12, 12, 12, 12, 12, 12, 12,
         ],
     ),
+    // These three are from two cores with KVM, which the last two need for their guests.
+    ("ceph-gate", &[270]),
+    ("ceph-quick-start", &[268]),
+    ("maintenance", &[205]),
     // With its dependencies cached, clippy needs 441 s of a core. Beside the unit tests it gets two thirds of one.
     ("lint", &[670, 1, 272, 5, 1, 82, 1, 1, 3]),
 ];

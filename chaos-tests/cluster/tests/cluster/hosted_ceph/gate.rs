@@ -66,7 +66,7 @@ fn slow_recovery(site: &mut Site) {
     site.admin().run("ceph osd unset norecover");
     // The listing needs every placement group.
     site.reboot(&mut run, "node1", "rados -p drover ls > /dev/null; for n in {1..8}; do rados -p drover get missed$n - | cmp ssh.sh; done");
-    assert_has(&run.finish(), "all 2 hosts are done");
+    assert_has(&run.finish(), "2 of 2 hosts maintained, 2 rebooted");
     await_noout(site, &[]);
 }
 

@@ -1,4 +1,5 @@
-//! The whole quick start, and then the loss of the other hosts. The commands that need a VM are typed only with KVM.
+//! The quick start, and then the loss of the other hosts. The commands that need a VM are typed only with KVM.
+//! [`super::maintenance`] types the section about patching.
 //!
 //! Not every KVM runs Linux, so the probe stands in for the page's guest, and nobody logs in. `ctl`'s test `dev_linux` does that.
 
@@ -7,7 +8,7 @@ use drover_chaos_cluster::lab::token_in;
 use drover_chaos_cluster::storage_site::{NODES, Site, await_state};
 use drover_probe::report::{DiskFound, Second};
 
-use super::{LONG_LEASE, STATUS, await_noout, machines, run_with_writers};
+use super::{LONG_LEASE, STATUS, machines, run_with_writers};
 use crate::quickstart::{assert_has, section};
 
 const SHOW: &str = "ctl vm show linux -o json";
@@ -98,25 +99,6 @@ fn start_vm(site: &Site) {
     }
 }
 
-fn maintenance(site: &mut Site) {
-    let mut patched = Vec::new();
-    for (machine, command) in section("Patch all hosts") {
-        let hosts = command.split(' ').skip_while(|word| *word != "--hosts").nth(1);
-        let mut run = site.on(&machine).spawn(&command);
-        for host in hosts.expect("the run names its hosts").split(',') {
-            assert_ne!(host, machine, "the reboot would end the run");
-            site.reboot(&mut run, host, "true");
-            patched.push(host.to_owned());
-        }
-        run.finish();
-    }
-    patched.sort();
-    assert_eq!(patched, NODES);
-    await_noout(site, &[]);
-    let (has_succeeded, events) = site.admin().attempt("ctl events");
-    assert!(has_succeeded && !events.contains("vm.failover"), "{events}");
-}
-
 /// A volume job must outlast the stall. Returns whether the host had the leading monitor.
 fn lose(site: &mut Site, host: &str) -> bool {
     let failover = site.lose(
@@ -163,7 +145,7 @@ fn power_cuts(site: &mut Site) {
 }
 
 #[test]
-fn the_page_leads_to_volumes_that_survive_maintenance_and_the_loss_of_each_host() {
+fn the_page_leads_to_volumes_that_survive_the_loss_of_each_host() {
     if !require(&[Capability::Ssh]) {
         return;
     }
@@ -189,5 +171,5 @@ fn the_page_leads_to_volumes_that_survive_maintenance_and_the_loss_of_each_host(
         "replicated size 3 min_size 2",
     );
     start_vm(&site);
-    run_with_writers(site, &[("maintenance", maintenance), ("power-cuts", power_cuts)]);
+    run_with_writers(site, &[("power-cuts", power_cuts)]);
 }
