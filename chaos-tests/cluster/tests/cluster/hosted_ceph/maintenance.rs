@@ -16,8 +16,9 @@ use super::{LONG_LEASE, await_noout, machines, mentions, run_with_writers};
 use crate::quickstart::{assert_has, section};
 
 /// A lab's machine loses its usual package sources at each boot. It must not ask for a reboot into a kernel that it cannot run.
+/// A new folder hides the journal of a dpkg that runs outside the lab meanwhile.
 const USE_MIRROR: &str = r#"echo 'Dir::Etc::SourceList "/mnt/shared/mirror/sources.list";' > /etc/apt/apt.conf
-rm -f /boot/vmlinuz-*
+rm -rf /boot/vmlinuz-* /var/lib/dpkg/updates; mkdir /var/lib/dpkg/updates
 dpkg --install /mnt/shared/mirror/lab-kernel_1_all.deb > /dev/null"#;
 const CREATE_GUEST: &str = "ctl image import /usr/share/drover/probe; ctl volume create root --size 64MiB
 ctl vm create guest --image probe --cmdline 'own=4M rate=200 hz=100 disk=journal' --memory 64MiB --disk root \
