@@ -82,9 +82,11 @@ pub(super) fn scan(state: &State) -> Vec<Finding> {
 
 /// A paused run, with the output that explains its first failure.
 fn of_maintenance(run: &MaintenanceRun) -> Option<Finding> {
-    let (remedy, failed) = (run.remedy()?, run.failed_hosts().next());
-    let place = failed.map_or_else(String::new, |entry| format!(" at host {}", entry.host));
-    let title = format!("Maintenance run {} is paused{place}", run.number);
+    let (remedy, why) = (run.remedy()?, run.reason.as_ref()?);
+    let failed = run
+        .failed_hosts()
+        .find(|entry| why.message.starts_with(&format!("{}: ", entry.host)));
+    let title = format!("Maintenance run {} is paused", run.number);
     let mut finding = Finding::new(&kinds::MAINTENANCE_PAUSED, CLUSTER, title).reason(run.reason.as_ref());
     let lines: Vec<&str> = failed
         .into_iter()

@@ -203,7 +203,8 @@ fn a_paused_maintenance_run_shows_its_output_and_remedy() {
         }),
     }));
     let problem = leader.problem("maintenance_paused", "cluster");
-    assert_eq!(problem.title, "Maintenance run 1 is paused at host host1");
+    assert_eq!(problem.title, "Maintenance run 1 is paused");
+    assert!(problem.detail.starts_with("host1: "), "{problem:?}");
     assert!(
         problem
             .detail

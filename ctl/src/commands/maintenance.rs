@@ -101,6 +101,6 @@ async fn abort(session: &Session) -> Result<()> {
         .client
         .ask::<rpc::AbortMaintenance>(Default::default())
         .await?;
-    let text = outcome::early_end(&run);
+    let text = outcome::ending(&run);
     session.out.done(&MaintenanceRunView::from(run), &text)
 }

@@ -103,7 +103,7 @@ pub fn in_state(
 /// The run, paused because the step of host1 has failed.
 pub fn failed(mut run: v1::MaintenanceRun, code: Code) -> v1::MaintenanceRun {
     run.hosts[0].failure = reason(code, "it broke");
-    in_state(run, MaintenanceState::Paused, reason(code, "it broke"))
+    in_state(run, MaintenanceState::Paused, reason(code, "host1: it broke"))
 }
 
 /// Adds revisions of the run.
@@ -133,10 +133,8 @@ fn a_run_notes_each_step_once_and_says_which_hosts_have_rebooted() {
     fake.state().hosts[0].drain.as_mut().unwrap().remaining_data = "2 volumes".into();
     let ended = fake.run(UPDATE);
     let notes = "\
-maintenance run 7 continues without this command; `ctl maintenance status` shows it
+following maintenance run 7; it continues if you stop this command
 these controllers stay unpatched, because their machines have no agent: c3
-host1 waits for its turn
-host2 waits for its turn
 host1 is being drained
 db migrated to host2
 warning: data stays on host1, and is unavailable while that host is off: 2 volumes
@@ -258,7 +256,7 @@ fn a_failure_is_shown_with_its_output_as_text_and_with_the_remedy() {
 }
 
 #[test]
-fn a_run_that_ends_early_names_the_hosts_that_stay_cordoned() {
+fn a_run_that_ends_early_shows_its_reason_once() {
     for state in [MaintenanceState::Aborted, MaintenanceState::Expired] {
         let run = running(&[Done, Rebooting, Ready]);
         let fake = cluster([
@@ -269,8 +267,7 @@ fn a_run_that_ends_early_names_the_hosts_that_stay_cordoned() {
             let ended = fake.run(line);
             assert_eq!(ended.code, Some(exit), "{ended:?}");
             let said = ended.stdout + &ended.stderr;
-            assert!(said.contains("`ctl host restore host2`"), "{said}");
-            assert_eq!(said.matches("stays cordoned").count(), 1, "{said}");
+            assert_eq!(said.matches("reason: by ada").count(), 1, "{said}");
         }
     }
 }
@@ -309,7 +306,7 @@ fn a_signal_leaves_the_run_going() {
     for signal in [Signal::SIGINT, Signal::SIGTERM] {
         let fake = cluster([running(&[Ready])]);
         let mut ctl = spawn(fake.ctl(UPDATE));
-        ctl.await_note("host1 waits");
+        ctl.await_note("following maintenance run");
         ctl.signal(signal);
         let ended = ctl.end();
         assert!(

@@ -247,6 +247,17 @@ fn a_start_is_repeated_for_a_while_if_the_run_has_another_client() {
 }
 
 #[test]
+fn a_terminated_client_ends_the_descendants_of_its_command() {
+    let fake = cluster(served(&[Updating]), []);
+    // The output is read to its end, which comes only when `sleep` has ended too.
+    let mut ctl = spawn(exec(&fake, "", "(echo begun >&2; sleep 20; echo survived); true"));
+    ctl.await_note("begun");
+    ctl.signal(Signal::SIGTERM);
+    let ended = ctl.end();
+    assert_eq!((ended.code, ended.stdout.as_str()), (Some(130), ""), "{ended:?}");
+}
+
+#[test]
 fn ctrl_c_ends_the_command_and_leaves_the_run() {
     let fake = cluster(served(&[Updating]), []);
     let mut ctl = spawn(exec(&fake, "", GATE));

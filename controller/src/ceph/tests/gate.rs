@@ -173,6 +173,18 @@ fn the_permit_waits_five_minutes_for_daemons_and_the_flag_record_one_more() {
     assert!(world.state.ceph().has_permit("host1"));
     world.run(1);
     assert!(!world.state.ceph().has_permit("host1") && !world.osd(1).noout);
+    let down = Vec::from_iter(
+        world
+            .record()
+            .osds()
+            .filter(|osd| osd.reported_down)
+            .map(|osd| osd.osd),
+    );
+    assert_eq!(
+        down,
+        [Some(1)],
+        "a maintenance run must not take the host for healthy"
+    );
     world.run(50);
     // A deposed leader's call arrives late.
     world.osd(1).noout = true;

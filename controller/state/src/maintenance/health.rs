@@ -107,7 +107,7 @@ pub(crate) fn check_ceph_daemons(state: &State, entry: &MaintenanceHost) -> Resu
     let message = match down {
         Some(daemon) => format!("the host's {daemon} is down; see `ctl ceph status`"),
         None if state.ceph().has_permit(&entry.host) => {
-            "the host's Ceph daemons are not back; see `ctl ceph status`".to_owned()
+            "waiting for the host's Ceph daemons; `ctl ceph status` shows them".to_owned()
         }
         None => return Ok(()),
     };

@@ -4,8 +4,8 @@
 use drover_proto::maintenance::{CLIENT_INTERVAL, CLIENT_TIMEOUT};
 use drover_proto::v1::command::Kind;
 use drover_proto::v1::{
-    AdvanceMaintenance, CephPermit, DrainPhase, Host, MaintenanceHost, MaintenanceOptions, MaintenanceRun,
-    MaintenanceState, MaintenanceStep as Step, Reason, VmState,
+    AdvanceMaintenance, CephPermit, DrainPhase, DrainPlan, Host, MaintenanceHost, MaintenanceOptions,
+    MaintenanceRun, MaintenanceState, MaintenanceStep as Step, Reason, VmState,
 };
 use drover_proto::version::{PREVIOUS, is_too_old};
 use drover_proto::{ApiError, Code};
@@ -20,7 +20,7 @@ use super::safety::{
 use super::vmm_upgrades::{Upgrade, next_upgrade};
 use crate::fields::listed;
 use crate::hosts::{drain_phase, host_name, id_changed};
-use crate::scheduling::drain::admit;
+use crate::scheduling::drain::{self, admit};
 use crate::scheduling::drain_waits::{is_restarting, why_off};
 use crate::state::{State, is_committed, occupies};
 
@@ -113,7 +113,7 @@ impl Planner<'_> {
         }
         let is_out = |entry: &MaintenanceHost| {
             let is_cordoned = self.state.host(&entry.host).is_some_and(is_left_by_run);
-            entry.step().is_out() || (entry.began_ms != 0 && is_cordoned)
+            (entry.step().is_out() && entry.failure.is_none()) || (entry.began_ms != 0 && is_cordoned)
         };
         (is_closed && !left().any(is_out))
             .then(|| self.advance("", |advance| advance.set_end(MaintenanceState::Expired)))
@@ -217,14 +217,28 @@ impl Planner<'_> {
         if let Err(fault) = self.check_permit_is_free(&entry.host) {
             return Some(Verdict::Blocked(fault, PATIENCE_MS.min(self.options.timeout_ms)));
         }
-        // This check is slow with many VMs, so it comes last.
+        // These checks are slow with many VMs, so they come last.
         match self.disturb(host, Step::Draining)? {
+            Verdict::Enter(_) if !self.can_join_others(&entry.host) => None,
             Verdict::Enter(step) if !is_left_by_run(host) => Some(match admit(self.state, &entry.host) {
                 Ok(()) => Verdict::Enter(step),
                 Err(fault) => Verdict::Blocked(fault, 0),
             }),
             verdict => Some(verdict),
         }
+    }
+
+    /// Whether the host's VMs find room while the run has other hosts out.
+    fn can_join_others(&self, host: &str) -> bool {
+        let out = || self.run.hosts.iter().filter(|entry| entry.step().is_out());
+        if out().next().is_none() {
+            return true;
+        }
+        // Another drain may need this host as its target, unless most hosts remain.
+        let remain_most = 4 * (out().count() + 1) <= self.state.hosts().count();
+        let fits = |plan: DrainPlan| plan.moves.iter().all(|planned| planned.obstacle.is_none());
+        (remain_most || out().all(|entry| entry.step() != Step::Draining))
+            && drain::plan(self.state, host).is_ok_and(fits)
     }
 
     /// Refuses to empty a storage host whose drain cannot end, because a skipped host has Ceph's permit.

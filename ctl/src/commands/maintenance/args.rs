@@ -60,6 +60,7 @@ pub struct RunArgs {
     pub update: bool,
     /// Command for each drained host, run by `sh -c` on this machine with $DROVER_HOST (name) and $DROVER_ADDRESS
     #[arg(long, value_name = "COMMAND", group = "work", conflicts_with_all = ["with_drover", "no_wait"])]
+    #[arg(value_parser = clap::builder::NonEmptyStringValueParser::new())]
     pub exec: Option<String>,
     /// Options of the run
     #[command(flatten)]

@@ -1,7 +1,7 @@
 //! The client of a run with `--exec`: it runs the user's command for each order of the cluster, and reports the result.
 //!
 //! Three things go on at once: following the run, the commands, and the polls that tell the cluster that the client is there.
-//! After a failure the running commands finish, and Ctrl-C kills their shells. The client then leaves the run, so that the
+//! After a failure the running commands finish, and Ctrl-C kills them. The client then leaves the run, so that the
 //! same command line can continue it at once.
 
 use std::cell::{Cell, RefCell};

@@ -27,7 +27,10 @@ pub fn detach(session: &Session, run: v1::MaintenanceRun) -> Result<()> {
 pub async fn to_end(session: &Session, mut run: v1::MaintenanceRun) -> Result<()> {
     let mut interrupts = Interrupts::catch("wait")?;
     let continues = format!("maintenance run {} {CONTINUES}", run.number);
-    session.out.note(&continues);
+    session.out.note(&format!(
+        "following maintenance run {}; it continues if you stop this command",
+        run.number
+    ));
     notes::name_unpatched(session.out, &run);
     let following = async {
         let mut notes = Notes::new(session);

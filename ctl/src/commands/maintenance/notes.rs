@@ -101,7 +101,8 @@ impl HostNotes {
 
     fn show_step(&mut self, out: Output, entry: &v1::MaintenanceHost) {
         let step = entry.step();
-        if std::mem::replace(&mut self.step, step) != step {
+        let is_idle = matches!(step, MaintenanceStep::Queued | MaintenanceStep::Ready);
+        if std::mem::replace(&mut self.step, step) != step && !is_idle {
             // A step's failure is part of the command's error.
             let plain = v1::MaintenanceHost {
                 waits_for: None,

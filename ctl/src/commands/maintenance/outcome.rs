@@ -21,7 +21,7 @@ pub fn verdict(run: &v1::MaintenanceRun) -> Option<Result<()>> {
         MaintenanceState::Done => Some(Ok(())),
         MaintenanceState::Aborted | MaintenanceState::Expired => {
             let code = (run.reason.as_ref()).map_or(Code::Cancelled.as_str(), |why| why.code.as_str());
-            Some(Err(CliError::new(Exit::Aborted, code, early_end(run))))
+            Some(Err(CliError::new(Exit::Aborted, code, ending(run))))
         }
     }
 }
@@ -29,20 +29,15 @@ pub fn verdict(run: &v1::MaintenanceRun) -> Option<Result<()>> {
 /// A line for each host, and the run's summary.
 pub fn result_text(run: &v1::MaintenanceRun) -> String {
     let hosts = run.hosts.iter().map(v1::MaintenanceHost::summary);
-    hosts.chain([run.summary()]).collect::<Vec<_>>().join("\n")
+    hosts.chain([ending(run)]).collect::<Vec<_>>().join("\n")
 }
 
-/// Describes a run that was aborted or has expired, and names the hosts that it leaves cordoned.
-pub fn early_end(run: &v1::MaintenanceRun) -> String {
-    let mut lines = vec![run.summary()];
-    lines.extend(run.reason.as_ref().map(|why| format!("reason: {}", why.message)));
-    for entry in &run.hosts {
-        if entry.began_ms != 0 && !entry.step().is_final() {
-            let host = &entry.host;
-            lines.push(format!("{host} stays cordoned until `ctl host restore {host}`"));
-        }
+/// The summary of an ended run, and its reason, which names the hosts that stay cordoned.
+pub fn ending(run: &v1::MaintenanceRun) -> String {
+    match &run.reason {
+        Some(why) => format!("{}\nreason: {}", run.summary(), why.message),
+        None => run.summary(),
     }
-    lines.join("\n")
 }
 
 /// Appends the remedy, on a line of its own if the message ends with a program's output.
@@ -60,12 +55,10 @@ pub fn with_remedy(mut failure: CliError, remedy: Option<String>) -> CliError {
 
 fn pause_failure(run: &v1::MaintenanceRun) -> CliError {
     let why = run.reason.clone().unwrap_or_default();
-    let has_caused =
-        |entry: &&v1::MaintenanceHost| (entry.failure.as_ref()).is_some_and(|own| own.code == why.code);
-    let cause = run.failed_hosts().find(has_caused);
-    let place = cause.map_or_else(String::new, |entry| format!(" at {}", entry.host));
+    let is_named = |entry: &&v1::MaintenanceHost| why.message.starts_with(&format!("{}: ", entry.host));
+    let cause = run.failed_hosts().find(is_named);
     let mut lines = vec![format!(
-        "maintenance run {} is paused{place}: {}",
+        "maintenance run {} is paused: {}",
         run.number, why.message
     )];
     for entry in run.failed_hosts() {

@@ -6,7 +6,7 @@ use std::time::Duration;
 use drover_proto::maintenance::{OUTPUT_BYTES_MAX, output_tail};
 use drover_proto::v1;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
-use tokio::process::{Child, ChildStderr, Command};
+use tokio::process::{ChildStderr, Command};
 use tokio::sync::watch;
 use tokio::task::spawn_blocking;
 use tokio::time::timeout;
@@ -29,7 +29,18 @@ pub struct Failure {
     pub is_timeout: bool,
 }
 
-/// Runs `command` with `sh -c`. Dropping the future kills the shell.
+/// Ends a command with its descendants when it is dropped, unless the command's process ID was taken out.
+struct Running(Option<i32>);
+
+impl Drop for Running {
+    fn drop(&mut self) {
+        if let Some(root) = self.0 {
+            process::end_tree(root, KILL_GRACE);
+        }
+    }
+}
+
+/// Runs `command` with `sh -c`. Dropping the future kills the command.
 pub async fn execute(command: &str, host: &v1::HostSpec, time_limit: Duration) -> Result<(), Failure> {
     let address = host
         .agent_addr
@@ -40,7 +51,6 @@ pub async fn execute(command: &str, host: &v1::HostSpec, time_limit: Duration) -
         .env("DROVER_HOST", &host.name)
         .env("DROVER_ADDRESS", address.trim_matches(['[', ']']))
         .stderr(Stdio::piped())
-        .kill_on_drop(true)
         .spawn()
         .map_err(|error| Failure {
             ending: format!("cannot start sh: {error}"),
@@ -49,11 +59,13 @@ pub async fn execute(command: &str, host: &v1::HostSpec, time_limit: Duration) -
     let (kept, tail) = watch::channel(Vec::new());
     let errors = shell.stderr.take().expect("the standard error is piped");
     let forwarding = tokio::spawn(forward(errors, kept));
+    let mut running = Running(shell.id().and_then(|pid| i32::try_from(pid).ok()));
     let ended = timeout(time_limit, shell.wait()).await;
+    let root = running.0.take();
     let ending = match &ended {
         Ok(Ok(status)) => (!status.success()).then(|| status.to_string()),
         Ok(Err(error)) => Some(format!("cannot wait for sh: {error}")),
-        Err(_) => Some(format!("it exceeded --timeout, and {}", kill(&shell).await)),
+        Err(_) => Some(format!("it exceeded --timeout, and {}", kill(root).await)),
     };
     // The task goes on after this wait, so a background process keeps its way to the terminal.
     let _ = timeout(OUTPUT_GRACE, forwarding).await;
@@ -83,8 +95,7 @@ async fn forward(mut errors: ChildStderr, tail: watch::Sender<Vec<u8>>) {
 
 /// Ends a command with its descendants, and describes the outcome. They are found by their parents: in a process group of
 /// their own they could neither prompt on the terminal nor get Ctrl-C.
-async fn kill(shell: &Child) -> String {
-    let root = shell.id().and_then(|pid| i32::try_from(pid).ok());
+async fn kill(root: Option<i32>) -> String {
     let end = move || root.map_or_else(Vec::new, |root| process::end_tree(root, KILL_GRACE));
     match spawn_blocking(end).await.unwrap_or_default().first() {
         None => "was killed".to_owned(),

@@ -70,6 +70,15 @@ async fn show_plans(session: &Session, args: &RunArgs, request: v1::StartMainten
         session
             .out
             .note(&format!("{name}: {movable} of {count} VMs can be migrated"));
+        for planned in &plan.moves {
+            if let Some(why) = &planned.obstacle {
+                session.out.note(&format!(
+                    "{name}: {} cannot be migrated: {}",
+                    planned.vm,
+                    why.line()
+                ));
+            }
+        }
         if entry.waits_for.is_some() || entry.failure.is_some() {
             session.out.note(&entry.summary());
         }

@@ -10,10 +10,13 @@ use drover_proto::v1::{
 };
 use drover_proto::{ApiError, Code, text};
 
-use crate::apply::{Tx, bounded};
-use crate::hosts::host_name;
+use crate::apply::{Tx, bounded, reason};
+use crate::fields::listed;
 use crate::maintenance::safety::is_left_by_run;
 use crate::state::State;
+
+/// Time within which a host that was told to reboot begins to shut down, in ms. From then on, it drains itself.
+const REBOOT_START_MS: u64 = 60_000;
 
 impl State {
     fn known_maintenance(&self) -> Result<&MaintenanceRun, ApiError> {
@@ -25,7 +28,7 @@ impl State {
     }
 
     /// Refuses to give a host VMs while a run is updating or rebooting it.
-    pub(in crate::apply) fn check_not_being_updated(&self, name: &str) -> Result<(), ApiError> {
+    fn check_not_being_updated(&self, name: &str) -> Result<(), ApiError> {
         let Some((run, entry)) = (self.unfinished_maintenance()).and_then(|run| Some((run, run.host(name)?)))
         else {
             return Ok(());
@@ -50,6 +53,34 @@ impl State {
 }
 
 impl Tx<'_> {
+    /// Refuses to give a host VMs that a run may reboot, or has just told to reboot.
+    pub(super) fn check_may_refill(&self, name: &str) -> Result<(), ApiError> {
+        self.state.check_not_being_updated(name)?;
+        let boot_id = self
+            .state
+            .host(name)
+            .and_then(|host| host.spec.as_ref())
+            .map(|spec| &spec.boot_id);
+        let is_rebooting = |entry: &MaintenanceHost| {
+            entry.step() == MaintenanceStep::Rebooting
+                && entry.failure.is_none()
+                && Some(&entry.boot_id) == boot_id
+        };
+        let is_recent =
+            |run: &&MaintenanceRun| !run.is_unfinished() && self.now_ms < run.changed_ms + REBOOT_START_MS;
+        let mut recent = self.state.maintenance_runs().filter(is_recent);
+        match recent.find(|run| self.caller != "leader" && run.host(name).is_some_and(is_rebooting)) {
+            None => Ok(()),
+            Some(run) => {
+                let message = format!(
+                    "{name} may still reboot for maintenance run {}; try again when it is back, or in a minute",
+                    run.number
+                );
+                Err(ApiError::new(Code::Maintenance, message).field("name"))
+            }
+        }
+    }
+
     /// The newest run, which the caller is about to change.
     fn run_mut(&mut self) -> &mut MaintenanceRun {
         let runs = &mut self.state.maintenance.runs;
@@ -108,9 +139,21 @@ impl Tx<'_> {
 
     /// Ends the run, and reports its result in one event.
     fn end_run_as(&mut self, state: MaintenanceState, why: Option<Reason>) {
+        let entries = self
+            .state
+            .unfinished_maintenance()
+            .into_iter()
+            .flat_map(|run| &run.hosts);
+        let left = entries
+            .filter(|entry| entry.began_ms != 0 && self.state.host(&entry.host).is_some_and(is_left_by_run));
+        let left: Vec<String> = left.map(|entry| entry.host.clone()).collect();
+        let cordoned = format!("still cordoned until `ctl host restore`: {}", listed(&left));
+        let why = match why {
+            why if left.is_empty() => why,
+            Some(why) => Some(text![&why, "; ", cordoned].into_reason(&why.code)),
+            None => Some(reason(Code::Cordoned, cordoned)),
+        };
         let why = why.map(|why| self.stored(bounded(&why)));
-        let left = self.state.hosts().filter(|host| is_left_by_run(host));
-        let left: Vec<String> = left.map(|host| host_name(host).to_owned()).collect();
         let run = self.run_mut();
         run.set_state(state);
         (run.reason, run.client, run.displaced_vms) = (why, String::new(), Vec::new());

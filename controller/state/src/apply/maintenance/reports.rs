@@ -19,7 +19,8 @@ const KERNEL_BYTES_MAX: usize = 64;
 
 /// The text without control characters other than line feeds, because administrators read it in terminals.
 fn printable(text: &str) -> String {
-    text.replace(|character: char| character.is_control() && character != '\n', "")
+    text.replace('\t', " ")
+        .replace(|character: char| character.is_control() && character != '\n', "")
 }
 
 fn bounded_updates(updates: &HostUpdates) -> HostUpdates {

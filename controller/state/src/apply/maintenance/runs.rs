@@ -11,7 +11,7 @@ use crate::apply::{Applied, Tx, reason};
 use crate::fields::{check_count, check_size, invalid, listed};
 use crate::hosts::{drain_phase, is_drained, is_own_drain};
 use crate::limits::{HOSTS_MAX, MAINTENANCE_RUNS_MAX};
-use crate::maintenance::safety::{check_no_other_out, check_own_cordon, is_left_by_run};
+use crate::maintenance::safety::{check_no_other_out, check_own_cordon};
 use crate::maintenance::selection::{
     check_hosts_exist, check_names, checked_options, checked_schedule, entries, excuse_others, skip_cordoned,
 };
@@ -288,21 +288,16 @@ impl Tx<'_> {
     }
 
     fn abort_run(&mut self, why: &str) {
-        let mut left = Vec::new();
         for entry in self.run_mut().hosts.clone() {
             self.abort_drain_of_run(&entry.host, entry.step());
-            if entry.began_ms != 0 && self.state.host(&entry.host).is_some_and(is_left_by_run) {
-                left.push(entry.host);
-            }
         }
-        let message = match left.is_empty() {
-            true => why.to_owned(),
-            false => format!(
-                "{why}; still cordoned until `ctl host restore`: {}",
-                listed(&left)
-            ),
-        };
-        self.end_run_as(MaintenanceState::Aborted, Some(reason(Code::Cancelled, message)));
+        self.end_run_as(MaintenanceState::Aborted, Some(reason(Code::Cancelled, why)));
+        // A scheduled time that has passed in the meantime must not start the next run at once.
+        if self.state.maintenance.schedule.is_some()
+            && let Some(schedule) = self.state.maintenance.schedule.as_mut()
+        {
+            schedule.since_ms = schedule.since_ms.max(self.now_ms);
+        }
     }
 
     /// Aborts the host's drain if the run is waiting for it.

@@ -102,11 +102,22 @@ fn run_goes_on_without_a_failed_host_only_on_request() {
     assert!(site.run().remedy().unwrap().contains("--skip host1"));
     site.c.ok(resume(&["host1"]));
     assert_eq!(site.finish(), RunState::Done);
+    assert_eq!(site.reason().1, "still cordoned until `ctl host restore`: host1");
     assert!(
         site.run().hosts[0]
             .summary()
             .starts_with("host1 was skipped: the host has not returned")
     );
+}
+
+#[test]
+fn host_that_was_just_told_to_reboot_gets_no_vms_even_after_an_abort() {
+    let mut site = site_with_run(Some(Mishap::Hangs(UpdateAction::Reboot)));
+    site.until_step("host1", Step::Rebooting);
+    site.c.ok(abort_run());
+    assert_eq!(site.c.refused(restore_host("host1")), Code::Maintenance);
+    site.rounds(60);
+    site.c.ok(restore_host("host1"));
 }
 
 #[test]

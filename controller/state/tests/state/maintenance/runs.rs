@@ -251,6 +251,37 @@ fn hosts_go_together_unless_they_run_a_controller() {
 }
 
 #[test]
+fn hosts_go_together_only_while_their_vms_find_room() {
+    let mut site = Site::new(3, 1);
+    site.start(options(|options| options.parallel = 3));
+    assert_eq!((site.finish(), site.most_out), (RunState::Done, 2));
+}
+
+#[test]
+fn abort_does_not_let_a_missed_scheduled_time_start_the_next_run() {
+    let mut site = Site::new(3, 0);
+    start_scheduled(&mut site);
+    site.c.now_ms += 3_600_000;
+    site.c.ok(abort_run());
+    assert_eq!(
+        site.c.state.maintenance_schedule().unwrap().since_ms,
+        site.run().changed_ms
+    );
+}
+
+#[test]
+fn scheduled_run_with_a_failure_expires_once_its_host_is_restored() {
+    let mut site = Site::new(3, 1);
+    site.busy.insert("vm1-1".into());
+    start_scheduled(&mut site);
+    site.rounds(70);
+    assert_eq!(site.run().state(), RunState::Paused);
+    site.c.ok(restore_host("host1"));
+    site.round();
+    assert_eq!(site.run().state(), RunState::Expired);
+}
+
+#[test]
 fn drover_is_upgraded_on_the_controllers_first_and_the_vmms_last() {
     let mut site = Site::new(3, 1);
     site.controller_hosts = names(&["host3"]);
