@@ -187,7 +187,7 @@ fn repair_node2(site: &mut Site, observer: &mut Observer) {
             .any(|alert| alert["kind"] == "maintenance_paused")
     });
     let has_output =
-        |alert: &Value| mentions(&alert["title"], "node2") && mentions(&alert["detail"], "lab-kernel");
+        |alert: &Value| mentions(&alert["detail"], "node2") && mentions(&alert["detail"], "lab-kernel");
     assert!(items(&alerts).iter().any(has_output), "{alerts}");
     assert_has(
         &site.admin().run("ctl alert list; ctl maintenance status"),
