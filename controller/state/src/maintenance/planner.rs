@@ -187,6 +187,7 @@ impl Planner<'_> {
         if self.is_running
             && matches!(entry.step(), Step::Draining | Step::Updating)
             && let Err(fault) = check_no_other_out(self.state, self.run, true)
+                .and_then(|()| self.check_permit_is_free(&entry.host))
             && may_give_back(self.state, entry, host)
         {
             return Some(Verdict::GiveBack(fault));

@@ -4,7 +4,7 @@ use drover_proto::Code;
 use drover_proto::v1::command::Kind;
 use drover_proto::v1::{
     CephDaemon, CephGateStep, CephPhase, HostSpec, MaintenanceState as RunState, MaintenanceStep as Step,
-    UpdateAction,
+    OnStuck, UpdateAction,
 };
 
 use super::site::*;
@@ -106,14 +106,19 @@ fn guest_that_is_too_busy_to_return_does_not_pause_the_run() {
     );
 }
 
-/// A run on three storage hosts, in which host1 has passed Ceph's gate.
-fn storage_site() -> Site {
+fn storage_hosts() -> Site {
     let mut site = Site::new(3, 0);
     for number in 1..=3 {
         site.c.ok(join(number, monitor(number, CephPhase::Ready)));
         site.c.ok(join(number, osd(number, CephPhase::Ready)));
     }
     site.c.ok(pool_created());
+    site
+}
+
+/// A run on three storage hosts, in which host1 has passed Ceph's gate.
+fn storage_site() -> Site {
+    let mut site = storage_hosts();
     site.start(options(|_| {}));
     site.until_step("host1", Step::Draining);
     site.c.ok(gate(&site.c.state, "host1", CephGateStep::Take));
@@ -167,4 +172,18 @@ fn no_storage_host_is_drained_while_a_skipped_one_holds_the_permit() {
         "{:?}",
         site.reason()
     );
+}
+
+#[test]
+fn run_gives_its_host_back_when_another_drain_gets_the_permit_first() {
+    let mut site = storage_hosts();
+    site.c.ok(drain("host3", OnStuck::Fail));
+    site.start(options(|options| options.hosts = names(&["host1"])));
+    site.until_step("host1", Step::Draining);
+    site.c.ok(gate(&site.c.state, "host3", CephGateStep::Take));
+    assert_eq!(
+        (site.finish(), site.reason().0),
+        (RunState::Paused, Code::CephUnsafe)
+    );
+    assert_eq!(site.cordoned(), ["host3"]);
 }
