@@ -209,11 +209,20 @@ pub struct MaintenanceRunView {
 
 impl From<v1::MaintenanceRun> for MaintenanceRunView {
     fn from(run: v1::MaintenanceRun) -> Self {
+        let has_ended = !run.is_unfinished();
+        let host_view = |entry: v1::MaintenanceHost| {
+            let is_left = has_ended && !entry.step().is_final() && entry.failure.is_none();
+            let mut view = MaintenanceHostView::from(entry);
+            if is_left {
+                view.summary = format!("{} was not finished", view.host);
+            }
+            view
+        };
         Self {
             summary: run.summary(),
             remedy: run.remedy(),
             state: run.state().into(),
-            ended_ms: (!run.is_unfinished()).then_some(run.changed_ms),
+            ended_ms: has_ended.then_some(run.changed_ms),
             number: run.number,
             exec: run.exec,
             options: run.options.unwrap_or_default().into(),
@@ -221,7 +230,7 @@ impl From<v1::MaintenanceRun> for MaintenanceRunView {
             started_ms: run.started_ms,
             window_end_ms: some(run.window_end_ms),
             reason: ReasonView::from_proto(run.reason),
-            hosts: run.hosts.into_iter().map(MaintenanceHostView::from).collect(),
+            hosts: run.hosts.into_iter().map(host_view).collect(),
             unpatched_controllers: run.unpatched_controllers,
         }
     }

@@ -84,6 +84,7 @@ async fn serve(options: MaintenanceOptions, anew: bool) {
         };
         revision = run.revision;
         if run.client != id {
+            commands.join_all().await;
             return;
         }
         if run.state() == MaintenanceState::Paused {

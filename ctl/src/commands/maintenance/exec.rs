@@ -265,14 +265,8 @@ impl RunClient<'_> {
             }),
             failure: ending,
         };
-        // A run that has ended is not found, and its next poll says why.
-        if let Err(failure) = self
-            .session
-            .client
-            .ask::<rpc::ReportMaintenanceCommand>(request)
-            .await
-            && failure.exit != Exit::NotFound
-        {
+        let reported = self.session.client.ask::<rpc::ReportMaintenanceCommand>(request);
+        if let Err(failure) = reported.await {
             let message = format!(
                 "cannot report the command's result for {}: {}",
                 host.name, failure.message

@@ -1,5 +1,6 @@
 //! The commands of maintenance runs. `crate::maintenance` explains the steps, and has the rules.
 
+mod reboots;
 mod reports;
 mod runs;
 mod steps;
@@ -15,9 +16,6 @@ use crate::fields::listed;
 use crate::maintenance::safety::is_left_by_run;
 use crate::state::State;
 
-/// Time within which a host that was told to reboot begins to shut down, in ms. From then on, it drains itself.
-const REBOOT_START_MS: u64 = 60_000;
-
 impl State {
     fn known_maintenance(&self) -> Result<&MaintenanceRun, ApiError> {
         self.unfinished_maintenance().ok_or_else(|| {
@@ -26,61 +24,9 @@ impl State {
             ApiError::new(Code::MaintenanceNotFound, message)
         })
     }
-
-    /// Refuses to give a host VMs while a run is updating or rebooting it.
-    fn check_not_being_updated(&self, name: &str) -> Result<(), ApiError> {
-        let Some((run, entry)) = (self.unfinished_maintenance()).and_then(|run| Some((run, run.host(name)?)))
-        else {
-            return Ok(());
-        };
-        let is_due = matches!(
-            entry.step(),
-            MaintenanceStep::Updating | MaintenanceStep::Rebooting
-        );
-        let has_lost_client = run.exec
-            && (run.client.is_empty() || run.reason.iter().any(|why| why.code == Code::ClientLost.as_str()));
-        let is_settling = run.exec && entry.step() == MaintenanceStep::Rebooting && entry.failure.is_none();
-        let is_ordered = entry.order.is_some() && !has_lost_client;
-        if !is_due || !(is_ordered || is_settling || run.state() == MaintenanceState::Running) {
-            return Ok(());
-        }
-        let message = format!(
-            "maintenance run {} is updating {name}, and may reboot it; wait for that, or run `ctl maintenance abort`",
-            run.number
-        );
-        Err(ApiError::new(Code::Maintenance, message).field("name"))
-    }
 }
 
 impl Tx<'_> {
-    /// Refuses to give a host VMs that a run may reboot, or has just told to reboot.
-    pub(super) fn check_may_refill(&self, name: &str) -> Result<(), ApiError> {
-        self.state.check_not_being_updated(name)?;
-        let boot_id = self
-            .state
-            .host(name)
-            .and_then(|host| host.spec.as_ref())
-            .map(|spec| &spec.boot_id);
-        let is_rebooting = |entry: &MaintenanceHost| {
-            entry.step() == MaintenanceStep::Rebooting
-                && entry.failure.is_none()
-                && Some(&entry.boot_id) == boot_id
-        };
-        let is_recent =
-            |run: &&MaintenanceRun| !run.is_unfinished() && self.now_ms < run.changed_ms + REBOOT_START_MS;
-        let mut recent = self.state.maintenance_runs().filter(is_recent);
-        match recent.find(|run| self.caller != "leader" && run.host(name).is_some_and(is_rebooting)) {
-            None => Ok(()),
-            Some(run) => {
-                let message = format!(
-                    "{name} may still reboot for maintenance run {}; try again when it is back, or in a minute",
-                    run.number
-                );
-                Err(ApiError::new(Code::Maintenance, message).field("name"))
-            }
-        }
-    }
-
     /// The newest run, which the caller is about to change.
     fn run_mut(&mut self) -> &mut MaintenanceRun {
         let runs = &mut self.state.maintenance.runs;
@@ -156,9 +102,11 @@ impl Tx<'_> {
         let why = why.map(|why| self.stored(bounded(&why)));
         let run = self.run_mut();
         run.set_state(state);
+        let may_have_commands = run.exec && !run.client.is_empty();
         (run.reason, run.client, run.displaced_vms) = (why, String::new(), Vec::new());
         for entry in &mut run.hosts {
-            (entry.order, entry.waits_for, entry.vms) = Default::default();
+            (entry.waits_for, entry.vms) = Default::default();
+            entry.order.take_if(|_| !may_have_commands);
             // The next run must not take a host that this one has broken for a healthy one.
             if !left.contains(&entry.host) {
                 entry.had = Vec::new();

@@ -38,7 +38,9 @@ impl State {
     /// The step of the host, if `result` is that of its order in progress. `exec`: whether the result is a client's.
     fn step_awaiting(&self, host: &str, result: Option<&UpdateResult>, exec: bool) -> Option<Step> {
         let entry = self
-            .unfinished_maintenance()
+            .maintenance
+            .runs
+            .last()
             .filter(|run| run.exec == exec)?
             .host(host)?;
         (entry.order.as_ref()?.id == result?.order).then(|| entry.step())
@@ -125,6 +127,9 @@ impl Tx<'_> {
         }
         let (name, result) = (report.host.as_str(), report.result.as_ref());
         match result.filter(|_| self.state.step_awaiting(name, result, true).is_some()) {
+            Some(result) if result.failed && self.state.unfinished_maintenance().is_none() => {
+                self.entry_mut(name).order = None;
+            }
             Some(result) if result.failed => {
                 let why = reason(
                     Code::Exec,

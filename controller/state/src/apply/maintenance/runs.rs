@@ -86,6 +86,8 @@ impl Tx<'_> {
         }
         check_hosts_exist(self.state, &options)?;
         let run = self.new_run(start, options, asked.client.as_ref());
+        let maintains = |host: &str| run.host(host).is_some_and(|entry| !entry.step().is_final());
+        self.check_commands_have_ended(|host| asked.anew && maintains(host))?;
         check_no_other_out(self.state, &run, true)?;
         let due = run.hosts.iter().filter(|entry| !entry.step().is_final());
         (due.filter_map(|entry| self.state.host(&entry.host))).try_for_each(check_own_cordon)?;
@@ -107,6 +109,7 @@ impl Tx<'_> {
         if let Some(run) = self.state.unfinished_maintenance() {
             return Err(unfinished(run));
         }
+        self.check_commands_have_ended(|_| false)?;
         let schedule = (self.state.maintenance.schedule.as_mut())
             .filter(|schedule| schedule.since_ms < start.scheduled_ms)
             .ok_or_else(|| ApiError::new(Code::Changed, "the schedule has changed in the meantime"))?;
@@ -166,6 +169,7 @@ impl Tx<'_> {
             run.number,
             listed(&names)
         );
+        self.forget_commands();
         self.state.maintenance.command_digest = command_digest;
         self.state
             .maintenance
@@ -275,8 +279,10 @@ impl Tx<'_> {
     }
 
     pub(crate) fn abort_maintenance(&mut self, _: &AbortMaintenanceRequest) -> Applied {
-        self.state.known_maintenance()?;
-        self.abort_run(&format!("{} has aborted it", self.caller));
+        match self.state.known_maintenance() {
+            Ok(_) => self.abort_run(&format!("{} has aborted it", self.caller)),
+            Err(fault) => self.forget_commands().then_some(()).ok_or(fault)?,
+        }
         Ok(self.run_response())
     }
 

@@ -24,7 +24,7 @@ fn outdated() -> ApiError {
     ApiError::new(Code::Changed, "the maintenance run has changed in the meantime")
 }
 
-fn boot_id(host: &Host) -> &str {
+pub(super) fn boot_id(host: &Host) -> &str {
     host.spec.as_ref().map_or("", |spec| spec.boot_id.as_str())
 }
 

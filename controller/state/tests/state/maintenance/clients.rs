@@ -186,15 +186,70 @@ fn client_that_was_cut_off_resumes_without_repeating_its_command() {
 }
 
 #[test]
-fn host_that_was_restored_while_its_client_was_cut_off_is_drained_before_its_command() {
+fn host_that_was_restored_after_its_client_left_is_drained_before_its_command() {
     let mut site = site_at_command();
-    site.client_silence_ms = 10_000;
-    assert_eq!(site.finish(), RunState::Paused);
+    site.c.ok(leave("first"));
     site.c.ok(restore_host("host1"));
-    site.client_silence_ms = 0;
     site.c.ok(start_by(&site, ("first", "patch"), "", false));
     let entry = site.run().host("host1").unwrap();
     assert_eq!((entry.step(), &entry.order), (Step::Ready, &None));
+}
+
+#[test]
+fn aborted_run_keeps_vms_off_a_host_until_its_command_has_ended_and_settled() {
+    for failed in [false, true] {
+        let mut site = site_at_command();
+        let result = result_for(&site, "host1", failed);
+        site.c.ok(abort_run());
+        site.c.now_ms += 600_000;
+        assert_eq!(site.c.refused(restore_host("host1")), Code::Maintenance);
+        let next = start_by(&site, ("second", "patch"), "", false);
+        assert_eq!(site.c.refused(next), Code::Maintenance);
+        assert!(site.c.state.awaits_maintenance_command(site.c.now_ms));
+        site.c.ok(result);
+        assert!(!site.c.state.awaits_maintenance_command(site.c.now_ms));
+        if !failed {
+            assert_eq!(site.c.refused(restore_host("host1")), Code::Maintenance);
+            site.c.now_ms += 5_000;
+        }
+        site.c.ok(restore_host("host1"));
+        assert_eq!(site.run().state(), RunState::Aborted);
+    }
+}
+
+#[test]
+fn command_of_a_killed_client_holds_its_host_until_a_second_abort_or_its_time_limit() {
+    for aborts_again in [false, true] {
+        let mut site = site_at_command();
+        site.client_silence_ms = 10_000;
+        assert_eq!(site.finish(), RunState::Paused);
+        assert_eq!(site.c.refused(restore_host("host1")), Code::Maintenance);
+        site.c.ok(abort_run());
+        let fault = site.c.fault(restore_host("host1"));
+        assert!(fault.message.contains("`ctl maintenance abort` again"), "{fault}");
+        if aborts_again {
+            site.c.ok(abort_run());
+            assert_eq!(site.c.refused(abort_run()), Code::MaintenanceNotFound);
+        } else {
+            site.c.now_ms += 3_600_000;
+        }
+        site.c.ok(restore_host("host1"));
+    }
+}
+
+#[test]
+fn new_run_replaces_a_running_command_only_on_request_and_if_it_has_its_host() {
+    let mut site = site_at_command();
+    let Kind::StartMaintenance(mut other) = start_by(&site, ("second", "patch"), "first", true) else {
+        unreachable!()
+    };
+    other.asked.as_mut().unwrap().options = Some(options(|options| options.skip = names(&["host1"])));
+    let fault = site.c.fault(Kind::StartMaintenance(other));
+    assert!(fault.message.contains("has not reported its end"), "{fault}");
+    site.c.ok(start_by(&site, ("second", "patch"), "first", true));
+    site.until_step("host1", Step::Updating);
+    site.c.ok(result_for(&site, "host1", false));
+    site.until_step("host1", Step::Done);
 }
 
 #[test]
