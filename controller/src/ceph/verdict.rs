@@ -6,7 +6,7 @@ use drover_failpoints::seeded_bug;
 use drover_proto::Code;
 use drover_proto::ceph::COPIES;
 use drover_proto::v1::{CephCluster, CephDaemon, CephMonitor, Drain, DrainPhase};
-use drover_state::{State, drain_phase, is_own_drain};
+use drover_state::{State, drain_phase};
 
 use super::reading::{Reading, monitors_on, recorded, stop_question, with_host};
 use super::removal_checks::space_by_host;
@@ -139,19 +139,11 @@ pub(super) fn rival(state: &State, watches: &Watches, host: &str) -> Option<Stri
         }
         _ => {}
     }
-    state.hosts_with_drains().find_map(|other| {
-        let (spec, drain) = (other.spec.as_ref()?, other.drain.as_ref()?);
-        let name = spec.name.as_str();
-        let is_ungated = match drain.phase() {
-            DrainPhase::Empty => drain.ignore_ceph,
-            DrainPhase::Failed => is_own_drain(name, drain),
-            _ => false,
-        };
-        let may_go = is_ungated && name != host && other.is_reachable() && drain.boot_id == spec.boot_id;
-        (may_go && !running_daemons(state, watches, name).is_empty()).then(|| {
-            format!("{name} may go down without Ceph's consent; reboot it, or run `ctl host restore {name}`")
-        })
-    })
+    let mut others = state.hosts_leaving_ungated().filter(|name| *name != host);
+    let name = others.find(|name| !running_daemons(state, watches, name).is_empty())?;
+    Some(format!(
+        "{name} may go down without Ceph's consent; reboot it, or run `ctl host restore {name}`"
+    ))
 }
 
 /// Whether a host that shuts down may skip the gate, because no client needs its Cephs.

@@ -230,7 +230,12 @@ impl Runs {
             Step::Refilling => {
                 let has = |view: &View<'_>, pool| pools_of(view.state.host(host)).contains(pool);
                 let mut pools = drained.pools.iter();
-                if let Some(pool) = pools.find(|pool| !has(&before, *pool) && !has(&now, *pool)) {
+                // A user accepts a loss by restoring the host and resuming the run.
+                let is_accepted = before.state.host(host).is_some_and(|host| host.cordon.is_none())
+                    && (before.run.host(host)).is_some_and(|entry| now.run.resumed_ms >= entry.step_since_ms);
+                if let Some(pool) =
+                    pools.find(|pool| !is_accepted && !has(&before, *pool) && !has(&now, *pool))
+                {
                     violation(HEALTHY, format!("{host} takes VMs again without the pool {pool}"));
                 }
             }

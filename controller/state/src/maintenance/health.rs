@@ -72,16 +72,19 @@ fn is_needed(state: &State, offer: &str) -> bool {
     used.any(|used| used == feature)
 }
 
-/// Refuses a host that lacks something that it had before its drain, unless a user has restored it regardless.
+/// Refuses a host that lacks something that it had before its drain, unless a user has restored it regardless, and has then
+/// resumed the run. A restore alone may have come before anybody saw the loss.
 pub(crate) fn check_offers(state: &State, entry: &MaintenanceHost, host: &Host) -> Result<(), ApiError> {
     let (name, offers) = (&entry.host, offers(state, host));
     let is_lost = |had: &&String| offers.binary_search(had).is_err() && is_needed(state, had);
     let lost: Vec<String> = entry.had.iter().filter(is_lost).cloned().collect();
-    if lost.is_empty() || host.cordon.is_none() {
+    let is_resumed =
+        (state.unfinished_maintenance()).is_some_and(|run| run.resumed_ms >= entry.step_since_ms);
+    if lost.is_empty() || (host.cordon.is_none() && is_resumed) {
         return Ok(());
     }
     let message = format!(
-        "the host lacks what it had before its maintenance: {}; see `ctl host check {name}`, or accept that with `ctl host restore {name}`",
+        "the host lacks what it had before its maintenance: {}; see `ctl host check {name}`, or accept that with `ctl host restore {name}` and `ctl maintenance resume`",
         listed(&lost)
     );
     Err(ApiError::new(Code::HostDegraded, message))

@@ -4,8 +4,8 @@
 use drover_proto::maintenance::{CLIENT_INTERVAL, CLIENT_TIMEOUT};
 use drover_proto::v1::command::Kind;
 use drover_proto::v1::{
-    AdvanceMaintenance, CephPermit, DrainPhase, DrainPlan, Host, MaintenanceHost, MaintenanceOptions,
-    MaintenanceRun, MaintenanceState, MaintenanceStep as Step, Reason, VmState,
+    AdvanceMaintenance, DrainPhase, DrainPlan, Host, MaintenanceHost, MaintenanceOptions, MaintenanceRun,
+    MaintenanceState, MaintenanceStep as Step, Reason, VmState,
 };
 use drover_proto::version::{PREVIOUS, is_too_old};
 use drover_proto::{ApiError, Code};
@@ -242,14 +242,24 @@ impl Planner<'_> {
             && drain::plan(self.state, host).is_ok_and(fits)
     }
 
-    /// Refuses to empty a storage host whose drain cannot end, because a skipped host has Ceph's permit.
+    /// Refuses to empty a storage host whose drain cannot end, because a skipped host has Ceph's permit, or may go down
+    /// without it.
     fn check_permit_is_free(&self, host: &str) -> Result<(), ApiError> {
-        let needs_permit = !self.options.ignore_ceph && self.state.is_gated_by_ceph(host);
-        let permit = self.state.ceph().permit.as_ref();
-        let Some(CephPermit { host: holder, .. }) =
-            permit.filter(|permit| needs_permit && permit.host != host)
-        else {
+        if self.options.ignore_ceph || !self.state.is_gated_by_ceph(host) {
             return Ok(());
+        }
+        let holder = match &self.state.ceph().permit {
+            Some(permit) if permit.host == host && permit.was_cleared => return Ok(()),
+            Some(permit) if permit.host != host => &permit.host,
+            _ => {
+                let mut others = self.state.hosts_leaving_ungated().filter(|name| *name != host);
+                return others.find(|name| self.state.is_gated_by_ceph(name)).map_or(Ok(()), |name| {
+                    let message = format!(
+                        "Ceph can spare only one host, and {name} may go down without its consent; reboot it, or run `ctl host restore {name}`"
+                    );
+                    Err(ApiError::new(Code::CephUnsafe, message))
+                });
+            }
         };
         let message = format!(
             "Ceph can spare only one host, and {holder} holds the maintenance permit; run `ctl host restore {holder}`, or `ctl host uncordon {holder}` if it is down"

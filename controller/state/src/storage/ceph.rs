@@ -4,10 +4,11 @@ use std::collections::BTreeSet;
 use std::path::Path;
 
 use drover_proto::ceph::managed_pool;
-use drover_proto::v1::{CephClient, CephDaemon, CephPhase, CephPool, StoredCeph, Volume};
+use drover_proto::v1::{CephClient, CephDaemon, CephPhase, CephPool, DrainPhase, StoredCeph, Volume};
 use drover_proto::{ApiError, Code};
 
 use crate::fields::{listed, non_empty_or, quoted};
+use crate::hosts::is_own_drain;
 use crate::state::{State, host_of, occupies};
 
 /// The agents' default data folder. The managed pool's stored paths are only shown: each agent uses its own folder.
@@ -47,6 +48,19 @@ impl State {
     /// Whether a pool depends on Ceph daemons of the host, so that its drain waits for Ceph.
     pub fn is_gated_by_ceph(&self, host: &str) -> bool {
         self.ceph.clusters.iter().any(|cluster| cluster.gates(host))
+    }
+
+    /// The hosts that may go down at any time although Ceph's gate has not cleared them.
+    pub fn hosts_leaving_ungated(&self) -> impl Iterator<Item = &str> {
+        self.hosts_with_drains().filter_map(|host| {
+            let (spec, drain) = (host.spec.as_ref()?, host.drain.as_ref()?);
+            let is_ungated = match drain.phase() {
+                DrainPhase::Empty => drain.ignore_ceph,
+                DrainPhase::Failed => is_own_drain(&spec.name, drain),
+                _ => false,
+            };
+            (is_ungated && host.is_reachable() && drain.boot_id == spec.boot_id).then_some(spec.name.as_str())
+        })
     }
 
     /// The OSD or monitor of the managed Ceph that `disk` names on `host`. The host may have been removed.

@@ -45,6 +45,21 @@ fn user_accepts_a_loss_by_restoring_the_host() {
 }
 
 #[test]
+fn restore_before_the_run_has_reported_a_loss_does_not_accept_it() {
+    let mut site = Site::new(3, 0);
+    site.mishaps.insert("host1".into(), Mishap::ReturnsWithoutKvm);
+    site.start(options(|_| {}));
+    site.until_step("host1", Step::Verifying);
+    site.c.ok(restore_host("host1"));
+    assert_eq!(
+        (site.finish(), site.reason().0),
+        (RunState::Paused, Code::HostDegraded)
+    );
+    site.c.ok(resume(&[]));
+    assert_eq!(site.finish(), RunState::Done);
+}
+
+#[test]
 fn lost_cpu_feature_counts_only_if_a_vm_uses_it() {
     for (is_used, expected) in [(false, RunState::Done), (true, RunState::Paused)] {
         let mut site = Site::new(2, 0);
@@ -184,6 +199,28 @@ fn run_gives_its_host_back_when_another_drain_gets_the_permit_first() {
     assert_eq!(
         (site.finish(), site.reason().0),
         (RunState::Paused, Code::CephUnsafe)
+    );
+    assert_eq!(site.cordoned(), ["host3"]);
+}
+
+#[test]
+fn no_storage_host_is_drained_while_a_skipped_one_may_go_down_without_cephs_consent() {
+    let mut site = storage_hosts();
+    let Kind::DrainHost(mut unasked) = drain("host3", OnStuck::Fail) else {
+        unreachable!()
+    };
+    unasked.ignore_ceph = true;
+    site.c.ok(Kind::DrainHost(unasked));
+    site.rounds(10);
+    site.start(options(|options| options.skip = names(&["host3"])));
+    assert_eq!(
+        (site.finish(), site.reason().0),
+        (RunState::Paused, Code::CephUnsafe)
+    );
+    assert!(
+        site.reason().1.contains("`ctl host restore host3`"),
+        "{:?}",
+        site.reason()
     );
     assert_eq!(site.cordoned(), ["host3"]);
 }
