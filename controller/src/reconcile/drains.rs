@@ -1,15 +1,82 @@
 //! Drains hosts, and brings the VMs back after maintenance. [`drain_steps`] makes the decisions.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use drover_proto::v1::command::Kind;
-use drover_state::{State, Topic, drain_steps};
+use drover_proto::v1::{DrainPhase, Migration, PlanMigration};
+use drover_state::{State, Topic, drain_phase, drain_steps, host_of};
 
+use super::drain_pace::Pace;
 use super::{Clock, Reconciler};
 use crate::leader::memory::LeaderMemory;
 
-pub(super) struct Drains(pub(super) Arc<LeaderMemory>);
+pub(super) struct Drains {
+    memory: Arc<LeaderMemory>,
+    /// By the name of each host whose VMs are leaving or returning.
+    paces: BTreeMap<String, Pace>,
+}
+
+impl Drains {
+    pub(super) fn new(memory: Arc<LeaderMemory>) -> Self {
+        Self {
+            memory,
+            paces: BTreeMap::new(),
+        }
+    }
+
+    /// Gives each host's [`Pace`] the progress of its migrations.
+    fn measure(&mut self, state: &State, now: Instant) {
+        let bytes_sent = |migration: &Migration| {
+            let progress = self
+                .memory
+                .progress
+                .merge(migration.clone())
+                .progress
+                .unwrap_or_default();
+            [
+                progress.disks.map_or(0, |disks| disks.bytes_done),
+                progress.bytes_sent,
+            ]
+        };
+        let total_of = |id: &str| {
+            let receipt = state
+                .migration(id)
+                .and_then(|migration| migration.receipt.as_ref());
+            receipt.map_or([0; 2], |receipt| {
+                [receipt.disks.map_or(0, |disks| disks.bytes), receipt.bytes]
+            })
+        };
+        let mut before = std::mem::take(&mut self.paces);
+        for host in state.hosts_with_drains() {
+            let name = host.spec.as_ref().map_or("", |spec| spec.name.as_str());
+            let end: fn(&Migration) -> &str = match drain_phase(host) {
+                DrainPhase::Moving => |migration| &migration.from,
+                DrainPhase::Returning => |migration| &migration.to,
+                _ => continue,
+            };
+            let own = (state.active_migrations())
+                .filter(|migration| end(migration) == name && !migration.is_upgrade());
+            let sent = own.map(|migration| (migration.id.clone(), bytes_sent(migration)));
+            let mut pace = before.remove(name).unwrap_or_default();
+            pace.observe(now, sent.collect(), total_of);
+            self.paces.insert(name.to_owned(), pace);
+        }
+    }
+
+    /// Whether the migration may begin now, as far as it leaves a draining host or goes to one whose VMs return.
+    fn has_room_for(&self, state: &State, plan: &PlanMigration) -> bool {
+        let from = state.vm(&plan.vm).map_or("", host_of);
+        [
+            (from, DrainPhase::Moving),
+            (plan.to.as_str(), DrainPhase::Returning),
+        ]
+        .into_iter()
+        .filter(|(name, phase)| state.host(name).map(drain_phase) == Some(*phase))
+        .all(|(name, _)| self.paces.get(name).is_none_or(Pace::has_room))
+    }
+}
 
 impl Reconciler for Drains {
     const NAME: &'static str = "drains";
@@ -17,21 +84,27 @@ impl Reconciler for Drains {
     const PERIOD: Duration = Duration::from_secs(1);
     const TOPIC: Option<Topic> = Some(Topic::Drains);
 
+    fn begin(&mut self, _term: u64) {
+        self.paces.clear();
+    }
+
     fn is_idle(&self, state: &State) -> bool {
         state.hosts_with_drains().next().is_none()
     }
 
     fn plan(&mut self, state: &State, now: Clock) -> Vec<Kind> {
+        self.measure(state, now.instant);
         let mut commands = drain_steps::plan(state, now.unix_ms);
         commands.retain(|command| match command {
             Kind::EndDrain(end) if end.reason.is_none() => {
                 !self
-                    .0
+                    .memory
                     .ceph
                     .planner
                     .lock()
                     .holds_drain(state, &end.host, now.instant)
             }
+            Kind::PlanMigration(plan) => self.has_room_for(state, plan),
             _ => true,
         });
         commands
@@ -42,15 +115,13 @@ impl Reconciler for Drains {
 mod tests {
     use drover_proto::v1::{
         AbortMigrationRequest, AdvanceMigration, CommitHandoverRequest, CreateVm, DrainHostRequest,
-        DrainPhase, FinishMigration, HostDown, MigrationPhase, MigrationPolicy, MigrationPolicyChange,
-        OnStuck, PlaceVm, RaiseFeatureLevel, ReportVmRequest, RestoreHostRequest, ShutdownVm,
-        UpdateVmRequest, VmState,
+        FinishMigration, HostDown, MigrationPhase, MigrationPolicy, MigrationPolicyChange, OnStuck, PlaceVm,
+        RaiseFeatureLevel, ReportVmRequest, RestoreHostRequest, ShutdownVm, UpdateVmRequest, VmState,
     };
     use drover_proto::{ApiError, Code};
     use drover_state::drain_steps::{ATTEMPTS_MAX, FORCE_OFF_MS, STUCK_AFTER_MS};
     use drover_state::levels::{DRAINS, MIGRATION_POLICIES};
     use drover_state::limits::SHUTDOWN_MS;
-    use drover_state::{drain_phase, host_of};
 
     use super::*;
     use crate::reconcile::tests_support::{
@@ -58,7 +129,7 @@ mod tests {
     };
 
     fn task() -> Drains {
-        Drains(Arc::default())
+        Drains::new(Arc::default())
     }
 
     fn at(unix_ms: u64) -> Clock {
@@ -409,7 +480,7 @@ mod tests {
     }
 
     #[test]
-    fn drain_concurrency_scales_with_cpus_up_to_the_target_limit() {
+    fn drain_begins_with_two_migrations_and_may_add_more_up_to_the_limits_of_the_cpus() {
         let vms = ["a", "b", "c", "d", "e"].map(|name| (name, 100));
         // Each of the two target hosts accepts two concurrent migrations.
         for (cpus, at_once) in [(2, 2), (12, 3), (64, 4)] {
@@ -419,6 +490,15 @@ mod tests {
             apply(&mut state, Kind::RegisterHost(spec));
             while let Some(next) = task().plan(&state, at(0)).pop() {
                 apply(&mut state, next);
+            }
+            assert_eq!(state.active_migrations().count(), 2, "{cpus} processors");
+            // Migrations that make no progress leave the link to others.
+            let (mut task, start) = (task(), at(0));
+            for seconds in 0..60 {
+                let instant = start.instant + Duration::from_secs(seconds);
+                while let Some(next) = task.plan(&state, Clock { instant, ..start }).pop() {
+                    apply(&mut state, next);
+                }
             }
             assert_eq!(state.active_migrations().count(), at_once, "{cpus} processors");
         }

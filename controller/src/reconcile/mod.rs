@@ -14,6 +14,7 @@ mod backups;
 mod balance;
 mod clock;
 mod cluster_shutdown;
+mod drain_pace;
 pub mod drains;
 mod evacuations;
 mod failover;
@@ -110,7 +111,7 @@ pub fn spawn(consensus: &Consensus, memory: &Arc<LeaderMemory>) -> JoinSet<()> {
     start(&mut tasks, consensus, members::Members::new(consensus.clone()));
     start(&mut tasks, consensus, balance::Balance::new(memory.clone()));
     start(&mut tasks, consensus, clock::Clocks(consensus.clone()));
-    start(&mut tasks, consensus, drains::Drains(memory.clone()));
+    start(&mut tasks, consensus, drains::Drains::new(memory.clone()));
     start(
         &mut tasks,
         consensus,

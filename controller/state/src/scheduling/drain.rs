@@ -1,6 +1,6 @@
 //! Drain dry run: makes the leader's decisions on a copy of the state. Also tells whether the policy allows the drain.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
 use drover_proto::v1::{
     Cordon, DrainPhase, DrainPlan, Migration, MigrationNeed, MovedDisk, PlannedData, PlannedMove, Vm,
@@ -29,15 +29,16 @@ const ASSUMED_MIB_PER_S: u64 = 110;
 /// Host CPUs per concurrent migration. The page streams must leave most CPUs to the guests.
 const CPUS_PER_MIGRATION: u32 = 4;
 /// Minimum migration concurrency. A single migration would leave the link idle during its preparation.
-const AT_ONCE_MIN: u32 = 2;
+pub const AT_ONCE_MIN: usize = 2;
 /// Maximum migration concurrency. More migrations would share the same link, and each would converge more slowly.
-const AT_ONCE_MAX: u32 = 8;
+pub const AT_ONCE_MAX: usize = 8;
 
-/// Maximum number of concurrent drain migrations from a host, and likewise to a host.
+/// Maximum number of concurrent drain migrations from a host, and likewise to a host. The leader uses more than
+/// [`AT_ONCE_MIN`] only while that is faster.
 pub fn migrations_at_once(state: &State, host: &str) -> usize {
     let capacity = state.host(host).and_then(|host| host.spec.as_ref()?.capacity);
     let cpus = capacity.map_or(0, |capacity| capacity.cpus);
-    (cpus / CPUS_PER_MIGRATION).clamp(AT_ONCE_MIN, AT_ONCE_MAX) as usize
+    ((cpus / CPUS_PER_MIGRATION) as usize).clamp(AT_ONCE_MIN, AT_ONCE_MAX)
 }
 
 struct MigrationSpeed {
@@ -209,7 +210,7 @@ pub fn plan_as(state: &State, name: &str, with_data: bool) -> Result<DrainPlan, 
         }
         plan.moves.push(planned);
     }
-    plan.expected_ms = total_ms(state, &plan).max(host_limits_ms(state, name, &bytes_by_target));
+    plan.expected_ms = total_ms(&plan).max(host_limits_ms(state, name, &bytes_by_target));
     plan.no_spare = missing_capacity(&later);
     plan.data = data_left(&mut later, name, disks);
     if with_data && !plan.data.is_empty() {
@@ -295,17 +296,11 @@ fn host_limits_ms(state: &State, source: &str, bytes_by_target: &BTreeMap<String
         .fold(limited_ms(leaving, host_limit(state, source)), u64::max)
 }
 
-/// Estimated duration of all moves in ms, at the concurrency that the source and target hosts allow.
-fn total_ms(state: &State, plan: &DrainPlan) -> u64 {
+/// Estimated duration of all moves in ms, at the concurrency with which a drain begins.
+fn total_ms(plan: &DrainPlan) -> u64 {
     let moves = || plan.moves.iter().filter(|planned| planned.obstacle.is_none());
-    let targets: BTreeSet<&str> = moves().map(|planned| planned.to.as_str()).collect();
-    let arriving: usize = targets.iter().map(|to| migrations_at_once(state, to)).sum();
-    let at_once = if plan.times_assumed {
-        // Assume no speedup from concurrency, because concurrent migrations share the link's assumed bandwidth.
-        1
-    } else {
-        migrations_at_once(state, &plan.host).min(arriving)
-    };
+    // Assumed times already take the whole link. A drain runs more migrations only if it measures a gain.
+    let at_once = if plan.times_assumed { 1 } else { AT_ONCE_MIN };
     let mut ends_ms = vec![0_u64; at_once];
     for planned in moves() {
         if let Some(first) = ends_ms.iter_mut().min() {
