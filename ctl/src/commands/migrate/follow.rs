@@ -19,6 +19,7 @@ const WAIT_MS: u32 = 5_000;
 pub struct MigrationWatcher {
     id: String,
     seen: u64,
+    /// The time of the last request, unless it was answered with news.
     asked: Option<Instant>,
 }
 
@@ -35,7 +36,6 @@ impl MigrationWatcher {
     /// Waits until something is new, and gives it; now and then what is known already. Cancel-safe: what is dropped is
     /// seen by the next call.
     pub async fn next(&mut self, session: &Session) -> Result<MigrationView> {
-        // Figures may change with every report.
         if let Some(asked) = self.asked {
             not_too_soon(asked).await;
         }
@@ -46,6 +46,7 @@ impl MigrationWatcher {
             wait_ms: WAIT_MS,
         };
         let answer = session.client.ask::<rpc::WatchMigration>(request).await?;
+        self.asked.take_if(|_| answer.seen != self.seen);
         self.seen = answer.seen;
         Ok(MigrationView::from(answer.migration.unwrap_or_default()))
     }
