@@ -83,7 +83,8 @@ impl Memory {
         all.enumerate()
     }
 
-    fn is_touched(&self, piece: usize, pages: Run) -> bool {
+    /// Whether the piece with this index and these pages may have been written.
+    pub(super) fn is_touched(&self, piece: usize, pages: Run) -> bool {
         let region = self.region(piece);
         if !has_touched_flag(region) && !holes::is_large_known_hole(self.file(), pages.first, pages.count) {
             set_touched(region);

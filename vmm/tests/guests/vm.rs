@@ -347,6 +347,36 @@ fn a_vcpus_write_to_a_slot_that_was_skipped_is_found() {
         vm.pause();
         read_log(&vm, &mut dirty).unwrap();
         assert!(dirty.contains(page) && is_touched());
+        assert!(dirty.count() <= 1024, "{} pages are sent again", dirty.count());
+    }
+}
+
+#[test]
+fn a_slot_that_was_skipped_is_logged_like_any_other_after_its_first_write() {
+    needs_kvm!();
+    let (vm, page) = (vm_counting_above_the_hole(), HOLE_START / 4096);
+    let counter = || {
+        let mut content = [0_u8; 4096];
+        vm.memory().read_file(page, &mut content).unwrap();
+        content
+    };
+    let fetch = || {
+        let mut dirty = PageSet::empty(vm.memory().pages());
+        vm.fetch_dirty(&mut dirty).unwrap();
+        [page, page + 1].map(|page| dirty.contains(page))
+    };
+    vm.start_dirty_log().unwrap();
+    for round in 1..=3 {
+        let (began, before) = (Instant::now(), counter());
+        vm.resume(FOREVER);
+        while counter() == before {
+            assert!(began.elapsed() < PATIENCE, "the guest does not count");
+            std::thread::yield_now();
+        }
+        vm.pause();
+        let [has_written, has_neighbour] = fetch();
+        assert!(has_written && (round == 1 || !has_neighbour), "round {round}");
+        assert_eq!(fetch(), [false; 2], "round {round}");
     }
 }
 

@@ -11,21 +11,25 @@
 //! ascending order, and the bits of the others are ignored. So a large guest keeps its huge mappings, and writes without
 //! faults, wherever the first round has not arrived yet.
 //!
-//! The logs of untouched slots are not read; `memory/written.rs` explains why that loses no write.
+//! The logs of untouched slots are not read; `memory/written.rs` explains why that loses no write. Nor are such slots
+//! armed, which would take seconds for a TiB. If one is touched later, its allocated huge pages stand in for its log, because
+//! it was a hole when its turn came. A fetch arms it before it looks for those.
 //!
 //! KVM's dirty rings are not used: on hosts with kvm_pvm (Linux 6.18) a ring overflows, and pages are missing. Whoever adds them must also repeat
 //! `KVM_RESET_DIRTY_RINGS` until all entries are reset, since a signal can end it early.
 
+use std::collections::BTreeSet;
 use std::sync::{Mutex, PoisonError};
 use std::thread;
 
+use drover_migration::codec::Run;
 use drover_migration::source::processors;
 use drover_migration::vm::PageSet;
 use drover_proto::{ApiError, Code};
 use kvm_ioctls::VmFd;
 use tracing::warn;
 
-use super::backing::PAGE;
+use super::backing::{HUGE_PAGE, PAGE};
 use crate::memory::Memory;
 use crate::memory::slots::set_slots;
 use crate::sys::caps::Caps;
@@ -82,6 +86,8 @@ pub struct Bitmap {
     threads: usize,
     /// Pages below this one are armed.
     armed: u64,
+    /// The slots below `armed` that were left out, because they were untouched.
+    unarmed: BTreeSet<u32>,
     /// The log of one slot. It is kept while tracking is on, because faulting in a new one takes longer than reading it.
     words: Vec<u64>,
 }
@@ -116,6 +122,34 @@ fn log_fault(what: &str, error: impl std::fmt::Display) -> ApiError {
     ApiError::new(Code::GuestKvmFailure, format!("dirty log: {what}: {error}"))
 }
 
+/// Protects one step of `slot` from its page `first` on, and returns the number of pages. If KVM refuses, they stay dirty in
+/// the log, so no write is lost.
+fn arm_step(vm: &VmFd, slot: Slot, first: u64) -> u64 {
+    let pages = (slot.pages - first).min(STEP_PAGES);
+    if let Err(error) = kvm_log::clear(vm, slot.number, first, pages, &[u64::MAX; STEP_WORDS]) {
+        warn!(%error, page = slot.first + first, "pages cannot be protected; they are sent again");
+    }
+    pages
+}
+
+/// Fills `words` with a bitmap of the huge pages of `slot` that are not a hole.
+fn mark_allocated(memory: &Memory, slot: Slot, words: &mut Vec<u64>) {
+    const HUGE_PAGE_PAGES: u64 = HUGE_PAGE / PAGE;
+    let index = |page: u64| usize::try_from(page.div_ceil(64)).expect("a slot's bitmap fits into memory");
+    words.clear();
+    words.resize(index(slot.pages), 0);
+    let mut page = 0;
+    loop {
+        page += memory.hole_length(slot.first + page, slot.pages - page);
+        if page >= slot.pages {
+            return;
+        }
+        let first = page - page % HUGE_PAGE_PAGES;
+        page = (first + HUGE_PAGE_PAGES).min(slot.pages);
+        words[index(first)..index(page)].fill(u64::MAX);
+    }
+}
+
 impl Bitmap {
     /// A tracker that uses what `caps` offers; manual protection must have been enabled on the VM.
     pub fn new(caps: &Caps) -> Self {
@@ -124,14 +158,17 @@ impl Bitmap {
             on: false,
             threads: THREADS_MAX.min(processors() as usize),
             armed: 0,
+            unarmed: BTreeSet::new(),
             words: Vec::new(),
         }
     }
 
     /// Reads the log of `slot` into `self.words`. Returns the number of its armed pages, whose bits are valid.
-    fn read(&mut self, vm: &VmFd, slot: Slot) -> Result<u64, ApiError> {
+    fn read(&mut self, vm: &VmFd, memory: &Memory, slot: Slot) -> Result<u64, ApiError> {
         let armed = self.armed.saturating_sub(slot.first).min(slot.pages);
-        if armed > 0 {
+        if self.unarmed.contains(&slot.number) {
+            mark_allocated(memory, slot, &mut self.words);
+        } else if armed > 0 {
             let read = kvm_log::read(vm, slot.number, slot.pages, &mut self.words);
             read.map_err(|error| log_fault("read", error))?;
         }
@@ -155,11 +192,12 @@ impl Bitmap {
     fn read_all(
         &mut self,
         vm: &VmFd,
+        memory: &Memory,
         slots: &[Slot],
         mut merge: impl FnMut(u64, &[u64], u64),
     ) -> Result<(), ApiError> {
         slots.iter().try_for_each(|&slot| {
-            let armed = self.read(vm, slot)?;
+            let armed = self.read(vm, memory, slot)?;
             merge(slot.first, &self.words, armed);
             Ok(())
         })
@@ -185,20 +223,25 @@ impl DirtyTracker for Bitmap {
         memory.forget_written();
         set_slots(vm, memory, true)?;
         self.on = true;
+        self.unarmed.clear();
         self.armed = if self.manual_protect { 0 } else { memory.pages() };
         Ok(())
     }
 
-    /// Arms whole steps. If KVM refuses one, its pages stay dirty in the log, so no write is lost.
+    /// Arms whole steps.
     fn arm(&mut self, vm: &VmFd, memory: &Memory, end: u64) {
         for slot in slots(memory) {
             while self.on && self.armed < end.min(slot.first + slot.pages) {
-                let first = self.armed - slot.first;
-                let pages = (slot.pages - first).min(STEP_PAGES);
-                if let Err(error) = kvm_log::clear(vm, slot.number, first, pages, &[u64::MAX; STEP_WORDS]) {
-                    warn!(%error, page = self.armed, "pages cannot be protected; they are sent again");
+                let whole = Run {
+                    first: slot.first,
+                    count: slot.pages,
+                };
+                if self.armed == slot.first && !memory.is_touched(slot.number as usize, whole) {
+                    self.unarmed.insert(slot.number);
+                    self.armed += slot.pages;
+                } else {
+                    self.armed += arm_step(vm, slot, self.armed - slot.first);
                 }
-                self.armed += pages;
             }
         }
     }
@@ -214,8 +257,13 @@ impl DirtyTracker for Bitmap {
 
     fn fetch(&mut self, vm: &VmFd, memory: &Memory, into: &mut PageSet) -> Result<(), ApiError> {
         for slot in touched_slots(memory) {
-            let armed = self.read(vm, slot)?;
-            if self.manual_protect {
+            if self.unarmed.contains(&slot.number) {
+                for first in (0..slot.pages).step_by(STEP_WORDS * 64) {
+                    arm_step(vm, slot, first);
+                }
+            }
+            let armed = self.read(vm, memory, slot)?;
+            if !self.unarmed.remove(&slot.number) && self.manual_protect {
                 self.protect(vm, slot, armed)?;
             }
             into.merge_at(slot.first, &self.words, armed);
@@ -250,7 +298,7 @@ impl DirtyTracker for Bitmap {
                     .name("dirty-log".to_owned())
                     .spawn_scoped(scope, read_marks);
             }
-            let read = self.read_all(vm, &touched, merge);
+            let read = self.read_all(vm, memory, &touched, merge);
             read_marks();
             read
         })
@@ -259,7 +307,7 @@ impl DirtyTracker for Bitmap {
     /// With manual protection the log is only read: the pages stay in it, and the guest can write to them without a
     /// fault.
     fn peek(&mut self, vm: &VmFd, memory: &Memory, into: &mut PageSet) -> Result<(), ApiError> {
-        self.read_all(vm, &touched_slots(memory), |first, words, pages| {
+        self.read_all(vm, memory, &touched_slots(memory), |first, words, pages| {
             into.merge_at(first, words, pages)
         })
     }
