@@ -68,6 +68,7 @@ fn read(mut bytes: &[u8]) -> bool {
             let (back, _) = codec::decode(&again, sequence).expect("what was written can be read");
             assert_eq!(back, frame);
         }
+        decompress_extents(&frame, rest);
         let mut ended = false;
         let mut restore = false;
         for action in target.handle(now, target::Event::Received(frame, length)) {
@@ -107,6 +108,23 @@ fn read(mut bytes: &[u8]) -> bool {
         bytes = rest;
     }
     false
+}
+
+/// Treats `data` as that of each compressed disk extent in `frame`.
+fn decompress_extents(frame: &Frame<'_>, data: &[u8]) {
+    let Frame::Message(codec::Message::Disk(codec::DiskMessage {
+        body: Some(codec::DiskBody::Extents(batch)),
+    })) = frame
+    else {
+        return;
+    };
+    for extent in &batch.extents {
+        if let Ok(Some((method, length))) = extent.packing() {
+            assert!(length > 0 && (length as u64) < extent.len && !extent.zero);
+            let mut content = vec![0; usize::try_from(extent.len.min(1 << 16)).expect("it is small")];
+            let _ = Decompressor::default().decompress(method, &data[..length.min(data.len())], &mut content);
+        }
+    }
 }
 
 /// Feeds `frame` to the source as if the target had sent it. All other actions of the source succeed immediately.

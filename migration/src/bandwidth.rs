@@ -45,6 +45,11 @@ impl TokenBucket {
         self.rate = rate.max(1);
     }
 
+    /// The time until the bytes that were charged have been sent at the rate.
+    pub fn backlog(&self, now: Duration) -> Duration {
+        self.idle_at.saturating_sub(now)
+    }
+
     /// Charges `bytes` and returns the delay before they may be sent. `now` must be monotonic.
     pub fn wait(&mut self, now: Duration, bytes: u64) -> Duration {
         let start = self.idle_at.max(now.saturating_sub(BURST));

@@ -15,12 +15,14 @@
 //! memory.
 //!
 //! The rules are not repeated here: this file only produces the samples. It assumes the bandwidth and the round trip,
-//! that the guest keeps writing as it was sampled, that pages are sent whole, and that no populated page is zero.
+//! that the guest keeps writing as it was sampled, that no populated page is zero, and that the pages of all rounds
+//! compress like a sample of the populated memory. `B` counts memory, not bytes on the wire. Deltas are left out.
 //!
 //! Whether a migration converges is decided as if every round sent all its pages. The reported times also assume that
 //! the migration slows the guest down, and include deferral: a round skips the pages that the guest rewrites before
 //! their turn. The module `range` adds uncertainty ranges.
 
+mod packing;
 mod range;
 
 use std::cmp::Reverse;
@@ -28,11 +30,12 @@ use std::time::Duration;
 
 use drover_proto::{ApiError, v1};
 
+pub use self::packing::Packing;
 use crate::bandwidth::{rate, time};
 use crate::convergence::{
     self, Costs, Decision, FLUSHES_MAX, Flush, Intent, ROUNDS_MAX, Sample, THROTTLE_MAX, Trend,
 };
-use crate::meter::Meter;
+use crate::meter::{self, Meter};
 use crate::pages::PAGE_SIZE;
 
 /// Assumed bandwidth if none was measured, in bytes per second: 1 Gbit/s Ethernet without its frame overhead.
@@ -151,6 +154,8 @@ pub struct ForecastInput {
     pub threads: Threads,
     /// Estimated bandwidth, in bytes per second.
     pub bandwidth: u64,
+    /// The ways in which its pages can be sent. Empty: only whole.
+    pub packings: Vec<Packing>,
     /// The parts of the blackout other than pages.
     pub costs: Costs,
 }
@@ -245,6 +250,10 @@ impl Assumptions {
 struct Simulation<'a> {
     input: &'a ForecastInput,
     intent: &'a Intent,
+    /// The link's bandwidth, in bytes per second.
+    wire: u64,
+    packing: Packing,
+    /// The memory that travels, in bytes per second.
     link: u64,
     round_trip: Duration,
     meter: Meter,
@@ -263,10 +272,14 @@ pub fn simulate(input: &ForecastInput, intent: &Intent, round_trip: Duration) ->
 }
 
 fn simulate_with(input: &ForecastInput, intent: &Intent, assumptions: Assumptions) -> Estimate {
+    let wire = input.bandwidth.min(intent.bandwidth.unwrap_or(u64::MAX)).max(1);
+    let packing = Packing::fastest(&input.packings, wire);
     let mut simulation = Simulation {
         input,
         intent,
-        link: input.bandwidth.min(intent.bandwidth.unwrap_or(u64::MAX)).max(1),
+        wire,
+        packing,
+        link: packing.rate(wire),
         meter: Meter::default(),
         round_trip: assumptions.round_trip,
         elapsed: assumptions.round_trip,
@@ -341,7 +354,8 @@ impl Simulation<'_> {
     /// Simulates a round that sends `content` bytes; returns its duration.
     fn send(&mut self, content: u64) -> Duration {
         let took = time(content, self.link).saturating_add(self.round_trip);
-        self.meter.acknowledged_round(content, took, self.round_trip);
+        let measured = meter::effective_bytes(content, self.packing.size(content));
+        self.meter.acknowledged_round(measured, took, self.round_trip);
         self.round += 1;
         self.elapsed = self.elapsed.saturating_add(took);
         self.bytes = self.bytes.saturating_add(content);
@@ -385,7 +399,8 @@ impl Simulation<'_> {
             ..*sample
         };
         let remaining = remaining.min(self.input.memory);
-        let phase = time(remaining, self.link);
+        // A post-copy compresses nothing.
+        let phase = time(remaining, self.wire);
         let estimate = self.estimate(Ok(()), &paused);
         Estimate {
             total: estimate.total.saturating_add(phase),
@@ -401,7 +416,7 @@ impl Simulation<'_> {
             ended,
             total: self.elapsed,
             allowed_at: self.allowed_at,
-            bytes: self.bytes,
+            bytes: self.packing.size(self.bytes),
             rounds: self.round,
             blackout,
             throttle: self.throttle,
@@ -413,7 +428,7 @@ impl Simulation<'_> {
             estimate.total = estimate.total.saturating_add(estimate.blackout);
             estimate.bytes = estimate
                 .bytes
-                .saturating_add(sample.remaining)
+                .saturating_add(self.packing.size(sample.remaining))
                 .saturating_add(self.input.costs.state_bytes);
             estimate.rounds += 1;
         }

@@ -1,7 +1,7 @@
 //! Measures the bandwidth by the duration of whole rounds. Time is a parameter; no clock is read here.
 //!
 //! Bytes are counted as guest memory before encoding, because a round has to transfer guest memory. As a safety margin,
-//! a quarter of the bytes saved by encoding is subtracted ([`crate::source::Sent`]).
+//! a quarter of the bytes saved by encoding is subtracted.
 //!
 //! A round lasts from its first byte until the target's acknowledgement, including reading and scanning, since the
 //! last pages will need all of that too. So socket buffers cannot make a short round look fast. The round trip is taken
@@ -27,6 +27,12 @@ pub fn reported_rate(bytes: u64, took: Duration) -> u64 {
     } else {
         rate(bytes, took)
     }
+}
+
+/// The bytes that count for `content` bytes of memory that were encoded to `sent` bytes. A quarter of the saving is
+/// subtracted, because the next pages may compress less well.
+pub(crate) fn effective_bytes(content: u64, sent: u64) -> u64 {
+    content - content.saturating_sub(sent) / 4
 }
 
 /// The measured bandwidth: the lower of the last round's rate and the average of the last few rounds. One fast round

@@ -47,6 +47,12 @@ impl RateLimiter {
         self.rate.store(rate, Ordering::Relaxed);
     }
 
+    /// The delay that further bytes would get now.
+    pub fn backlog(&self) -> Duration {
+        let backlog = || Some(self.bucket().as_ref()?.backlog(self.origin.elapsed()));
+        self.rate().and_then(|_| backlog()).unwrap_or_default()
+    }
+
     /// Charges `bytes` and returns the delay before they may be sent.
     pub fn charge(&self, bytes: usize) -> Duration {
         self.bucket().as_mut().map_or(Duration::ZERO, |bucket| {

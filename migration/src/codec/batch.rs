@@ -10,7 +10,8 @@ use super::page_list::{PAGE_LIST_PAYLOAD_MAX, PAGE_LIST_PREFIX, content_hash};
 use super::pages::{PAGES_PREFIX, RUN_BYTES, ZEROS_PREFIX};
 use super::{BATCH_PAGES, HEADER_BYTES, Kind, seal};
 use crate::encode::cache::{Cache, CacheUpdate};
-use crate::encode::compress::{Compressor, Method};
+use crate::encode::compress::{Compressor, Level, Method};
+use crate::encode::packer::Packer;
 use crate::pages::{PAGE_SIZE, Run, push_run};
 use crate::zero::is_zero;
 
@@ -227,23 +228,19 @@ impl Batch {
 
     /// Compresses [`Batch::content`]; returns the length, or `None` if it does not get smaller and is sent
     /// uncompressed.
-    pub fn compress(
-        &mut self,
-        method: Method,
-        compressor: &mut Compressor,
-    ) -> Result<Option<usize>, ApiError> {
+    pub fn compress(&mut self, level: Level, packer: &mut Packer) -> Result<Option<usize>, ApiError> {
         let content = &self.pages_frame[CONTENT_AT..CONTENT_AT + self.pages * PAGE_SIZE];
         let output_max = Compressor::max_output_size(content.len());
         let needed = DATA_AT + output_max + RUN_BYTES * BATCH_PAGES;
         if self.compressed_frame.len() < needed {
             self.compressed_frame.resize(needed, 0);
         }
-        let length = compressor.compress(
-            method,
+        let length = packer.pack(
+            level,
             content,
             &mut self.compressed_frame[DATA_AT..DATA_AT + output_max],
         )?;
-        self.compressed = length.map(|length| (method, length));
+        self.compressed = length.map(|length| (level.method(), length));
         Ok(length)
     }
 

@@ -1,5 +1,10 @@
 //! The messages of the disk connection ([`crate::disks`]).
 
+use drover_proto::ApiError;
+
+use super::bad_frame;
+use crate::encode::compress::Method;
+
 /// A message of the disk connection.
 #[derive(Clone, PartialEq, Eq, prost::Message)]
 pub struct DiskMessage {
@@ -22,7 +27,15 @@ pub enum DiskBody {
     Flush(DiskFlush),
     /// Target: acknowledges an `Offer` or a `Flush`.
     #[prost(message, tag = "4")]
-    Done(()),
+    Done(DiskDone),
+}
+
+/// The target's reply.
+#[derive(Clone, Copy, PartialEq, Eq, prost::Message)]
+pub struct DiskDone {
+    /// Whether the target accepts compressed extents. VMMs of 0.3.0 do not.
+    #[prost(bool, tag = "1")]
+    pub decompresses: bool,
 }
 
 /// The first message of the source.
@@ -73,6 +86,29 @@ pub struct Extent {
     /// Whether the range is all zeros. If so, no data follows for it.
     #[prost(bool, tag = "4")]
     pub zero: bool,
+    /// The wire number of the method by which its data is compressed; 0: it is not compressed.
+    #[prost(uint32, tag = "5")]
+    pub method: u32,
+    /// With `method`: the length of the data that follows, in bytes.
+    #[prost(uint64, tag = "6")]
+    pub packed_len: u64,
+}
+
+impl Extent {
+    /// The method and the length of its compressed data, which is below `len`; `None` if it is not compressed.
+    pub fn packing(&self) -> Result<Option<(Method, usize)>, ApiError> {
+        let length = usize::try_from(self.packed_len).unwrap_or(usize::MAX);
+        match Method::from_wire(self.method) {
+            None if (self.method, length) == (0, 0) => Ok(None),
+            Some(method) if !self.zero && (1..self.len).contains(&self.packed_len) => {
+                Ok(Some((method, length)))
+            }
+            _ => Err(bad_frame(format!(
+                "a disk extent of {} bytes is compressed to {length} bytes by method {}, expected fewer bytes and a known method",
+                self.len, self.method
+            ))),
+        }
+    }
 }
 
 /// A request to flush.

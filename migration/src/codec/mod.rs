@@ -30,7 +30,7 @@ use prost::Message as _;
 
 pub use crate::pages::Run;
 pub use batch::Batch;
-pub use disks::{DiskBody, DiskFlush, DiskMessage, DiskOffer, Extent, Extents, OfferedDisk};
+pub use disks::{DiskBody, DiskDone, DiskFlush, DiskMessage, DiskOffer, Extent, Extents, OfferedDisk};
 pub use encoded::{CompressedPages, Deltas};
 pub(crate) use messages::truncated;
 pub use messages::{

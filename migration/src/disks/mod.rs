@@ -19,12 +19,15 @@
 //! Both sides keep many requests in flight. The newest data of a block still wins: reads are sent in the order in which they
 //! were started, and the receiver starts no write that overlaps one in flight.
 //!
+//! While the link is the limit, long extents are compressed like pages (`packing`).
+//!
 //! The connection is encrypted or stays on the host, so data has no checksum of its own. The hand-over in the
 //! replicated log, not this module, decides which copy the VM uses.
 
 mod bitmap;
 mod buffer;
 mod mirror;
+mod packing;
 mod piece;
 mod receiver;
 mod sender;

@@ -68,7 +68,13 @@ impl Piece {
         match self.extents.last_mut() {
             _ if zero && self.origin == Origin::Pass => {}
             Some(last) if (last.at + last.len, last.zero) == (at, zero) => last.len += len,
-            _ => self.extents.push(Extent { slot, at, len, zero }),
+            _ => self.extents.push(Extent {
+                slot,
+                at,
+                len,
+                zero,
+                ..Extent::default()
+            }),
         }
     }
 }

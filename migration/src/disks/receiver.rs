@@ -13,8 +13,9 @@ use drover_proto::{ApiError, Code};
 use super::buffer::{AlignedBuffer, Buffers};
 use super::window::{Window, with_window};
 use super::{BATCH_BYTES, Range, TargetDisk, body_of, fault_of, message};
-use crate::codec::{DiskBody, DiskOffer, Extent, Message, bad_frame, truncated};
+use crate::codec::{DiskBody, DiskDone, DiskOffer, Extent, Message, bad_frame, truncated};
 use crate::control::Control;
+use crate::encode::compress::Decompressor;
 use crate::transport::{FramedStream, Stream, StreamError};
 
 /// Name of the target pool in out-of-space errors.
@@ -166,11 +167,10 @@ impl<'a, S: Stream> DiskReceiver<'a, S> {
     }
 
     /// Starts to write an extent, once the writes that it overlaps have completed.
-    fn write(
-        &mut self,
-        writes: &mut Writes<'_, 'a>,
-        &Extent { slot, at, len, zero }: &Extent,
-    ) -> Result<(), StreamError> {
+    fn write(&mut self, writes: &mut Writes<'_, 'a>, extent: &Extent) -> Result<(), StreamError> {
+        let Extent {
+            slot, at, len, zero, ..
+        } = *extent;
         let end = at.saturating_add(len);
         let (disk, range) = (self.disk(slot, end)?, Range { slot, at, end });
         let data = if zero { 0 } else { len };
@@ -183,12 +183,21 @@ impl<'a, S: Stream> DiskReceiver<'a, S> {
             self.buffers.put_back(written?);
         }
         let mut buffer = self.buffers.take(data as usize);
-        self.stream.receive_content(&mut buffer)?;
+        let mut packed = extent
+            .packing()?
+            .map(|(method, length)| (method, vec![0; length]));
+        match &mut packed {
+            Some((_, packed)) => self.stream.receive_content(packed)?,
+            None => self.stream.receive_content(&mut buffer)?,
+        }
         self.received_bytes += data;
         let admitted = self.guard.admit(data, || disk.space());
         admitted.map_err(|shortage| shortage.to_error(POOL))?;
         self.unflushed.insert(slot);
         Ok(writes.start(range, buffer.len(), move || {
+            if let Some((method, packed)) = packed {
+                Decompressor::default().decompress(method, &packed, &mut buffer)?;
+            }
             let written = if zero {
                 disk.zero(at, len)
             } else {
@@ -199,7 +208,8 @@ impl<'a, S: Stream> DiskReceiver<'a, S> {
     }
 
     fn answer(&mut self) -> Result<(), StreamError> {
-        self.stream.send(&message(DiskBody::Done(())))
+        self.stream
+            .send(&message(DiskBody::Done(DiskDone { decompresses: true })))
     }
 
     fn refuse(&mut self, error: StreamError) -> ApiError {

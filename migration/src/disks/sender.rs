@@ -1,6 +1,7 @@
 //! The source's end of the disk connection.
 
 use std::io::IoSlice;
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use drover_failpoints::pause_point;
@@ -9,16 +10,21 @@ use drover_proto::{ApiError, Code};
 
 use super::buffer::Buffers;
 use super::mirror::{Mirror, Work};
+use super::packing::Packers;
 use super::piece::{Origin, Piece};
 use super::window::{Window, with_window};
 use super::{BATCH_BYTES, BLOCK, EXTENTS_MAX, Range, SourceDisk, body_of, fault_of, message};
 use crate::bandwidth;
-use crate::codec::{self, DiskBody, DiskFlush, DiskOffer, Extent, Extents, Message, OfferedDisk, bad_frame};
+use crate::codec::{
+    self, DiskBody, DiskDone, DiskFlush, DiskOffer, Extent, Extents, Message, OfferedDisk, bad_frame,
+};
 use crate::control::Control;
 use crate::convergence::Intent;
+use crate::encode::budget::QueueGauge;
+use crate::encode::selector::CompressionMode;
 use crate::meter;
 use crate::rate_limiter::RateLimiter;
-use crate::source::Params;
+use crate::source::{Params, processors};
 use crate::transport::{FramedStream, Stream, StreamError};
 
 /// Time between two reports of progress.
@@ -53,6 +59,10 @@ pub struct DiskSender<'a, S> {
     control: &'a Control,
     rate_limiter: &'a RateLimiter,
     buffers: Buffers,
+    /// `None`: nothing is compressed.
+    packers: Option<Arc<Packers>>,
+    gauge: QueueGauge,
+    origin: Instant,
     /// The batch that is being filled: its extents, their data, and the size of its buffers.
     extents: Vec<Extent>,
     pieces: Vec<Piece>,
@@ -75,6 +85,8 @@ impl<'a, S: Stream> DiskSender<'a, S> {
         params: &Params,
         memory_bytes: u64,
     ) -> Result<Self, ApiError> {
+        let mode = CompressionMode::of_option(params.options.compression);
+        let compresses = mode != CompressionMode::Off && !params.local;
         let mut sender = Self {
             stream: FramedStream::new(stream, params.idle_timeout, control)?,
             disks,
@@ -82,6 +94,9 @@ impl<'a, S: Stream> DiskSender<'a, S> {
             control,
             rate_limiter: control.rate_limiter(Intent::from_options(&params.options).bandwidth),
             buffers: Buffers::default(),
+            packers: compresses.then(|| Arc::new(Packers::new(mode, processors()))),
+            gauge: QueueGauge::default(),
+            origin: Instant::now(),
             extents: Vec::new(),
             pieces: Vec::new(),
             batch_bytes: 0,
@@ -119,10 +134,11 @@ impl<'a, S: Stream> DiskSender<'a, S> {
             data_bytes: disk.data_bytes(),
         };
         let offered: Vec<OfferedDisk> = self.disks.iter().map(offered).collect();
-        self.ask(DiskBody::Offer(DiskOffer {
+        let reply = self.ask(DiskBody::Offer(DiskOffer {
             migration: migration.to_owned(),
             disks: offered.clone(),
         }))?;
+        self.packers.take_if(|_| !reply.decompresses);
         self.meter = Some(Meter {
             began: Instant::now(),
             next_report: Instant::now(),
@@ -283,10 +299,26 @@ impl<'a, S: Stream> DiskSender<'a, S> {
             }
         }
         let buffer = self.buffers.take(data as usize);
+        let packing = (self.packers.clone()).map(|packers| (packers, self.budget(buffer.len())));
         reads.start(range, buffer.len(), move || {
-            Piece::read(disk, range, origin, buffer)
+            let mut piece = Piece::read(disk, range, origin, buffer)?;
+            if let Some((packers, budget)) = packing {
+                packers.pack(&mut piece, budget)?;
+            }
+            Ok(piece)
         })?;
         Ok((range.end, data + REQUEST_COST))
+    }
+
+    /// For how long a piece of `bytes` may be compressed.
+    fn budget(&mut self, bytes: usize) -> Duration {
+        self.observe_queue();
+        self.gauge.budget(bytes).max(self.rate_limiter.backlog())
+    }
+
+    fn observe_queue(&mut self) {
+        let queue = self.stream.send_queue().unwrap_or_default();
+        self.gauge.observe(self.origin.elapsed(), queue);
     }
 
     fn add_to_batch(&mut self, mut piece: Piece) -> Result<(), StreamError> {
@@ -319,6 +351,9 @@ impl<'a, S: Stream> DiskSender<'a, S> {
         while self.mirror.delay(until) {
             self.check_wanted()?;
         }
+        if self.packers.is_some() {
+            self.observe_queue();
+        }
         let extents = std::mem::take(&mut self.extents);
         let (batch, mut frame) = (message(DiskBody::Extents(Extents { extents })), Vec::new());
         codec::encode(&batch, self.stream.next_sequence(), &mut frame)?;
@@ -334,13 +369,13 @@ impl<'a, S: Stream> DiskSender<'a, S> {
     }
 
     fn flush(&mut self, last: bool) -> Result<(), StreamError> {
-        self.ask(DiskBody::Flush(DiskFlush { last }))
+        self.ask(DiskBody::Flush(DiskFlush { last })).map(drop)
     }
 
-    fn ask(&mut self, body: DiskBody) -> Result<(), StreamError> {
+    fn ask(&mut self, body: DiskBody) -> Result<DiskDone, StreamError> {
         self.stream.send(&message(body))?;
         match body_of(self.stream.receive(&mut Vec::new())?.0)? {
-            DiskBody::Done(()) => Ok(()),
+            DiskBody::Done(reply) => Ok(reply),
             _ => Err(bad_frame(
                 "the target sent a message on the disk connection that only the source may send",
             )

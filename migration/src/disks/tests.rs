@@ -4,14 +4,16 @@ use std::sync::{Arc, Barrier, Condvar, Mutex, Once};
 use std::thread;
 use std::time::{Duration, Instant};
 
-use drover_proto::v1::MigrationOptions;
+use drover_proto::v1::{Compression, MigrationOptions};
 use proptest::prelude::*;
 
 use super::mirror::{BACKLOG_MAX, TIMEOUTS, Timeouts};
 use super::window::THREADS_MAX;
 use super::*;
+use crate::codec::DiskDone;
 use crate::codec::{DiskFlush, DiskOffer, Extent, Extents, OfferedDisk};
 use crate::control::Control;
+use crate::encode::compress::{Compressor, Decompressor, Level, Method};
 use crate::source::Params;
 use crate::transport::{FramedStream, IDLE_TIMEOUT};
 use crate::zero::is_zero;
@@ -237,13 +239,13 @@ proptest! {
     }
 
     #[test]
-    fn extents_outside_the_disk_are_rejected(slot in 2..4_u32, at: u64, len in prop_oneof![0..2 * MIB as u64, any::<u64>()], zero: bool) {
+    fn extents_outside_the_disk_are_rejected(slot in 2..4_u32, at: u64, len in prop_oneof![0..2 * MIB as u64, any::<u64>()], zero: bool, method in 0..4_u32, packed_len in prop_oneof![Just(0), 0..MIB as u64, any::<u64>()]) {
         let (to, control) = (Memory::new(MIB), Control::new(drop));
         let (one, other) = UnixStream::pair().unwrap();
         let mut source = FramedStream::new(one, IDLE_TIMEOUT, &control).unwrap();
         let disks = vec![OfferedDisk { slot: SLOT, bytes: 512, data_bytes: 0 }];
         source.send(&message(DiskBody::Offer(DiskOffer { migration: "m1".into(), disks }))).unwrap();
-        let extents = vec![Extent { slot, at, len, zero }];
+        let extents = vec![Extent { slot, at, len, zero, method, packed_len }];
         source.send(&message(DiskBody::Extents(Extents { extents }))).unwrap();
         prop_assert_eq!(receive(other, &to).unwrap_err().code, Code::BadFrame);
     }
@@ -599,6 +601,7 @@ fn overlapping_extents_are_written_in_order_and_before_the_flush() {
             at,
             len: 1024,
             zero: byte == 0,
+            ..Extent::default()
         }];
         source
             .send(&message(DiskBody::Extents(Extents { extents })))
@@ -641,4 +644,124 @@ fn target_disks_are_flushed_in_parallel() {
     let waiting = Waiting(await_requests(3));
     let disks = [1, 2, 3].map(|slot| (slot, &waiting as &dyn TargetDisk));
     assert_eq!(receiver::flush_all(&disks), Ok(()));
+}
+
+/// Copies a disk of text, noise and zeros over a link of 20 MiB/s to a target that replies with `decompresses`. Returns
+/// the copy, which has been built from the frames, the disk, and the bytes of data on the wire.
+fn copy_over_slow_link(compression: Compression, decompresses: bool) -> (Vec<u8>, Vec<u8>, usize) {
+    let (from, mirror, control) = (Memory::new(24 * MIB), Mirror::default(), Control::new(drop));
+    for at in (0..24 * MIB).step_by(MIB) {
+        from.fill(&Mirror::default(), at, MIB / 2, 1);
+        from.fill(&Mirror::default(), at + MIB / 2 + 8192, 4096, 2);
+        from.fill(&Mirror::default(), at + MIB / 4 * 3, MIB / 4, 3);
+    }
+    let mut params = Params {
+        local: false,
+        ..params()
+    };
+    params.options.bandwidth_mib_s = 20;
+    params.options.set_compression(compression);
+    let (one, other) = UnixStream::pair().unwrap();
+    let disks = [(SLOT, &from as &dyn SourceDisk)];
+    let (mut copy, mut wire_bytes) = (vec![0; 24 * MIB], 0);
+    thread::scope(|scope| {
+        scope.spawn(|| {
+            DiskSender::copy(one, &disks, (&mirror, &control), &params, 0)
+                .map(drop)
+                .unwrap()
+        });
+        let mut target = FramedStream::new(other, IDLE_TIMEOUT, &control).unwrap();
+        loop {
+            let body = body_of(target.receive(&mut Vec::new()).unwrap().0).unwrap();
+            let DiskBody::Extents(Extents { extents }) = &body else {
+                target
+                    .send(&message(DiskBody::Done(DiskDone { decompresses })))
+                    .unwrap();
+                match body {
+                    DiskBody::Flush(_) => break,
+                    _ => continue,
+                }
+            };
+            for extent in extents {
+                let out = &mut copy[index(extent.at)..][..index(extent.len)];
+                let packing = extent.packing().unwrap();
+                let mut data = vec![0; packing.map_or(out.len(), |(_, length)| length)];
+                target.receive_content(&mut data).unwrap();
+                wire_bytes += data.len();
+                match packing {
+                    Some((method, _)) => Decompressor::default().decompress(method, &data, out).unwrap(),
+                    None => out.copy_from_slice(&data),
+                }
+            }
+        }
+    });
+    (copy, from.content(), wire_bytes)
+}
+
+#[test]
+fn disk_is_compressed_on_a_slow_link_unless_the_user_or_the_target_refuses() {
+    const DATA_BYTES: usize = 24 * (MIB / 4 * 3 + 4096);
+    for (compression, decompresses, is_compressed) in [
+        (Compression::Auto, true, true),
+        (Compression::Lz4, true, true),
+        (Compression::Off, true, false),
+        (Compression::Zstd, false, false),
+    ] {
+        let (copy, disk, wire_bytes) = copy_over_slow_link(compression, decompresses);
+        assert!(copy == disk, "{compression:?}");
+        assert_eq!(
+            wire_bytes < DATA_BYTES,
+            is_compressed,
+            "{compression:?}: {wire_bytes}"
+        );
+    }
+}
+
+#[test]
+fn compressed_extent_is_written_only_if_it_has_its_announced_length() {
+    let mut packed = vec![0; Compressor::max_output_size(8192)];
+    let length = Compressor::default().compress(Level::ZSTD, &[7; 8192], &mut packed);
+    packed.truncate(length.unwrap().unwrap());
+    for len in [8192, 4096, 16384] {
+        let (to, control) = (Memory::new(MIB), Control::new(drop));
+        let (one, other) = UnixStream::pair().unwrap();
+        let mut source = FramedStream::new(one, IDLE_TIMEOUT, &control).unwrap();
+        let disks = vec![OfferedDisk {
+            slot: SLOT,
+            bytes: MIB as u64,
+            data_bytes: 0,
+        }];
+        source
+            .send(&message(DiskBody::Offer(DiskOffer {
+                migration: "m1".into(),
+                disks,
+            })))
+            .unwrap();
+        let (method, packed_len) = (Method::Zstd as u32, packed.len() as u64);
+        let extents = vec![Extent {
+            slot: SLOT,
+            at: 0,
+            len,
+            zero: false,
+            method,
+            packed_len,
+        }];
+        source
+            .send(&message(DiskBody::Extents(Extents { extents })))
+            .unwrap();
+        source.send_content(&packed).unwrap();
+        for last in [false, true] {
+            source
+                .send(&message(DiskBody::Flush(DiskFlush { last })))
+                .unwrap();
+        }
+        let received = receive(other, &to).map_err(|fault| fault.code);
+        let written = to.content().iter().filter(|byte| **byte == 7).count();
+        let expected = if len == 8192 {
+            (Ok(()), 8192)
+        } else {
+            (Err(Code::BadFrame), 0)
+        };
+        assert_eq!((received, written), expected);
+    }
 }

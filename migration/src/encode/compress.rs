@@ -1,13 +1,10 @@
 //! Compresses batches of pages with LZ4 or Zstandard. Both sides know the uncompressed length, so the output is bounded
 //! before decompression and must have exactly that length.
 //!
-//! Uses the fastest variants: the LZ4 block format (lz4.org, "LZ4 Block Format") and Zstandard (RFC 8878) at level 1.
+//! The formats are the LZ4 block format (lz4.org, "LZ4 Block Format") and Zstandard (RFC 8878).
 
 use drover_proto::{ApiError, Code};
 use zstd_safe::{CCtx, DCtx};
-
-/// The level that is quickest without giving up entropy coding.
-const ZSTD_LEVEL: i32 = 1;
 
 /// How a batch is compressed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -36,14 +33,45 @@ impl Method {
     }
 }
 
+/// A method with its strength, which the receiver need not know.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Level {
+    /// LZ4.
+    Lz4,
+    /// Zstandard at this level.
+    Zstd(i32),
+}
+
+impl Level {
+    /// The quickest level of Zstandard that has full entropy coding.
+    pub const ZSTD: Self = Self::Zstd(1);
+
+    /// The method that decompresses it.
+    pub fn method(self) -> Method {
+        match self {
+            Self::Lz4 => Method::Lz4,
+            Self::Zstd(_) => Method::Zstd,
+        }
+    }
+}
+
+impl From<Method> for Level {
+    fn from(method: Method) -> Self {
+        match method {
+            Method::Lz4 => Self::Lz4,
+            Method::Zstd => Self::ZSTD,
+        }
+    }
+}
+
 fn no_memory(what: &str) -> ApiError {
     ApiError::new(
         Code::Internal,
-        format!("zstd cannot allocate memory to {what} pages"),
+        format!("zstd cannot allocate memory to {what} data"),
     )
 }
 
-/// Compresses batches. The working memory of zstd, about 1 MiB, is allocated when it is first used.
+/// Compresses batches. The working memory of zstd, 1 to 3 MiB, is allocated when it is first used.
 #[derive(Default)]
 pub struct Compressor {
     zstd: Option<CCtx<'static>>,
@@ -59,18 +87,18 @@ impl Compressor {
     /// `None` if the result is not smaller.
     pub fn compress(
         &mut self,
-        method: Method,
+        level: Level,
         content: &[u8],
         out: &mut [u8],
     ) -> Result<Option<usize>, ApiError> {
-        let length = match method {
-            Method::Lz4 => lz4_flex::block::compress_into(content, out).ok(),
-            Method::Zstd => {
+        let length = match level {
+            Level::Lz4 => lz4_flex::block::compress_into(content, out).ok(),
+            Level::Zstd(level) => {
                 if self.zstd.is_none() {
                     self.zstd = Some(CCtx::try_create().ok_or_else(|| no_memory("compress"))?);
                 }
                 let zstd = self.zstd.as_mut().ok_or_else(|| no_memory("compress"))?;
-                zstd.compress(out, content, ZSTD_LEVEL).ok()
+                zstd.compress(out, content, level).ok()
             }
         };
         Ok(length.filter(|length| *length < content.len()))
@@ -102,7 +130,7 @@ impl Decompressor {
             Ok(length) => Err(ApiError::new(
                 Code::BadFrame,
                 format!(
-                    "{} pages should decompress to {} bytes, but have {length}",
+                    "{} data should decompress to {} bytes, but has {length}",
                     method.name(),
                     out.len()
                 ),
@@ -131,7 +159,7 @@ mod tests {
     fn packed(method: Method, content: &[u8]) -> Option<Vec<u8>> {
         let mut out = vec![0; Compressor::max_output_size(content.len())];
         let length = Compressor::default()
-            .compress(method, content, &mut out)
+            .compress(method.into(), content, &mut out)
             .unwrap()?;
         out.truncate(length);
         Some(out)

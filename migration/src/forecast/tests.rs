@@ -26,8 +26,30 @@ fn hot(hot: u64, per_s: u64) -> ForecastInput {
         working_set: WorkingSet::new(&windows, 1024 * MIB),
         threads: Threads::default(),
         bandwidth: 500 * MIB,
+        packings: Vec::new(),
         costs: Costs::default(),
     }
+}
+
+#[test]
+fn compression_shortens_a_migration_until_the_processors_are_the_limit() {
+    let packed = Packing {
+        per_mille: 250,
+        speed: 512 * MIB,
+    };
+    let seconds_and_mib = |link_mib_s: u64| {
+        let input = ForecastInput {
+            bandwidth: link_mib_s * MIB,
+            packings: vec![Packing::NONE, packed],
+            ..hot(0, 0)
+        };
+        let estimate = simulate(&input, &Intent::default());
+        (estimate.total.as_secs(), estimate.bytes / MIB)
+    };
+    assert_eq!(
+        [32, 256, 1024].map(seconds_and_mib),
+        [(8, 256), (2, 256), (1, 1024)]
+    );
 }
 
 #[test]
@@ -270,6 +292,7 @@ prop_compose! {
             .map(|(us, bytes)| Window { length: Duration::from_micros(us.into()), bytes })
             .collect();
         ForecastInput {
+            packings: Vec::new(),
             memory,
             populated,
             working_set: WorkingSet::new(&windows, memory),

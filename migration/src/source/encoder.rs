@@ -1,23 +1,16 @@
-//! Encodes the pages of a batch. One encoder is shared by all page streams.
+//! The encodings of a migration's pages, and the cache for deltas. One encoder is shared by all workers.
 //!
 //! Deltas are enabled or disabled only between rounds ([`Encoder::begin_round`], called while no worker has a job),
 //! because the cache is only valid if it sees every page that is sent.
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Mutex, MutexGuard, PoisonError};
-use std::time::Instant;
+use std::time::Duration;
 
-use drover_proto::ApiError;
-use drover_proto::v1::Compression;
-
+use crate::bandwidth::rate;
 use crate::codec::Batch;
 use crate::encode::cache::Cache;
-use crate::encode::compress::{Compressor, Method};
-use crate::encode::selector::{
-    BatchStats, CompressionMode, CompressionSelector, DeltaStats, Plan, use_deltas,
-};
+use crate::encode::selector::CompressionMode;
 use crate::handshake::feature;
-use crate::pages::PAGE_SIZE;
 
 /// Memory limit for encoding (cache and buffers together), in bytes. `STREAM_BYTES` is the share of each stream, for
 /// the compressed frame, zstd's working memory and deltas.
@@ -25,22 +18,12 @@ const BYTES_MAX: usize = 44 << 20;
 const STREAM_BYTES: usize = 3 << 20;
 /// Maximum memory for the cache, in bytes.
 const CACHE_BYTES_MAX: usize = 32 << 20;
-/// One in this many pages of a batch is compressed as a sample first.
-const SAMPLE_SHARE: usize = 64;
-/// Number of pages of a batch on which both compression methods are measured.
-const TRIAL_PAGES: usize = 8;
-/// A batch whose sample does not shrink below this, per mille, is sent uncompressed.
-const INCOMPRESSIBLE_PER_MILLE: usize = 900;
-
-/// Converts the user's `compression` option to a mode.
-pub(super) fn compression_mode(option: i32) -> CompressionMode {
-    match Compression::try_from(option) {
-        Ok(Compression::Off) => CompressionMode::Off,
-        Ok(Compression::Lz4) => CompressionMode::Always(Method::Lz4),
-        Ok(Compression::Zstd) => CompressionMode::Always(Method::Zstd),
-        Ok(Compression::Auto) | Err(_) => CompressionMode::Auto,
-    }
-}
+/// Bandwidth, in bytes per second, above which deltas cost more time than they save.
+const DELTAS_LINK_MAX: u64 = 400 << 20;
+/// Number of cache hits needed to judge whether the guest's changes are small enough for deltas.
+const DELTAS_SAMPLE_MIN: u64 = 1024;
+/// Minimum number of bytes from which the bandwidth is computed.
+const MEASURED_BYTES_MIN: u64 = 1 << 20;
 
 /// The feature bits to offer the target in this mode.
 pub(super) fn offered_features(mode: CompressionMode) -> u32 {
@@ -50,138 +33,121 @@ pub(super) fn offered_features(mode: CompressionMode) -> u32 {
     }
 }
 
-/// Compresses pages and computes deltas, as far as the target supports it and it saves time.
+/// Computes deltas, as far as the target supports it and it saves time.
 pub(super) struct Encoder {
     mode: CompressionMode,
-    features: u32,
-    origin: Instant,
-    selector: Mutex<CompressionSelector>,
+    streams: u32,
     cache: Cache,
     deltas: AtomicBool,
+    /// Number of resent pages that were found in the cache, and of those that became deltas.
     known: AtomicU64,
     delta_pages: AtomicU64,
+    /// The bytes that all streams have sent, and the sum of the times that the link needed for them, in ns.
+    sent_bytes: AtomicU64,
+    link_ns: AtomicU64,
 }
 
 impl Encoder {
     /// Creates an encoder for the negotiated features and the initial number of page streams.
-    pub fn new(mode: CompressionMode, features: u32, streams: u32, origin: Instant) -> Self {
-        let workers = streams.max(1);
-        let readable = [feature::LZ4, feature::ZSTD].map(|method| features & method != 0);
-        let stream_bytes = (workers as usize).saturating_mul(STREAM_BYTES);
+    pub fn new(mode: CompressionMode, features: u32, streams: u32) -> Self {
+        let streams = streams.max(1);
+        let stream_bytes = (streams as usize).saturating_mul(STREAM_BYTES);
+        // Every supported VMM accepts all encodings that it is offered.
+        let is_readable = features & feature::ENCODED == feature::ENCODED;
         Self {
-            mode,
-            features,
-            origin,
-            selector: Mutex::new(CompressionSelector::new(mode, readable, workers)),
+            mode: if is_readable { mode } else { CompressionMode::Off },
+            streams,
             cache: Cache::new(BYTES_MAX.saturating_sub(stream_bytes).min(CACHE_BYTES_MAX)),
             deltas: AtomicBool::new(false),
             known: AtomicU64::new(0),
             delta_pages: AtomicU64::new(0),
+            sent_bytes: AtomicU64::new(0),
+            link_ns: AtomicU64::new(0),
         }
     }
 
     /// Creates an encoder that uses neither compression nor deltas.
-    pub fn uncompressed(origin: Instant) -> Self {
-        Self::new(CompressionMode::Off, 0, 1, origin)
+    pub fn uncompressed() -> Self {
+        Self::new(CompressionMode::Off, 0, 1)
+    }
+
+    /// The requested mode, as far as the target supports it.
+    pub fn mode(&self) -> CompressionMode {
+        self.mode
     }
 
     /// Enables or disables deltas for the round. No job of another round may be in progress.
     pub fn begin_round(&self, round: u32) {
-        let delta_stats = DeltaStats {
-            known: self.known.load(Ordering::Relaxed),
-            deltas: self.delta_pages.load(Ordering::Relaxed),
+        let [known, deltas, bytes, link_ns] =
+            [&self.known, &self.delta_pages, &self.sent_bytes, &self.link_ns]
+                .map(|counter| counter.load(Ordering::Relaxed));
+        let is_link_slow = match self.mode {
+            CompressionMode::Off => false,
+            CompressionMode::Always(_) => true,
+            CompressionMode::Auto => {
+                let of_stream = rate(bytes, Duration::from_nanos(link_ns));
+                bytes >= MEASURED_BYTES_MIN && of_stream <= DELTAS_LINK_MAX / u64::from(self.streams)
+            }
         };
-        let on = self.features & feature::DELTAS != 0
-            && round > 1
-            && use_deltas(self.mode, self.selector().bandwidth(), delta_stats);
+        let on = round > 1 && is_link_slow && (known < DELTAS_SAMPLE_MIN || deltas >= known / 8);
         if self.deltas.swap(on, Ordering::AcqRel) && !on {
             self.cache.clear();
         }
     }
 
-    /// Changes the number of streams that send. The cache keeps its size.
-    pub fn set_streams(&self, streams: u32) {
-        self.selector().set_workers(streams);
+    /// Whether this round has deltas.
+    pub fn uses_deltas(&self) -> bool {
+        self.deltas.load(Ordering::Acquire)
     }
 
-    fn selector(&self) -> MutexGuard<'_, CompressionSelector> {
-        self.selector.lock().unwrap_or_else(PoisonError::into_inner)
+    /// Encodes the pages of `batch` as deltas where possible. All pages must have been added.
+    pub fn encode_deltas(&self, batch: &mut Batch) {
+        let (known, deltas) = batch.encode_deltas(&self.cache);
+        self.known.fetch_add(known, Ordering::Relaxed);
+        self.delta_pages.fetch_add(deltas, Ordering::Relaxed);
     }
 
-    /// The plan for the next batch; `None` if its pages are sent unencoded and are not sampled.
-    pub fn plan(&self) -> Option<Plan> {
-        if self.mode == CompressionMode::Off || self.features & feature::ENCODED == 0 {
-            return None;
-        }
-        let plan = self.selector().plan();
-        (plan.method.is_some() || plan.sample || self.deltas.load(Ordering::Acquire)).then_some(plan)
-    }
-
-    /// Encodes the pages of `batch`, all of which were added. The caller completes the result with what was sent and
-    /// passes it to [`Encoder::record`].
-    pub fn encode(
-        &self,
-        Plan { method, sample }: Plan,
-        batch: &mut Batch,
-        compressor: &mut Compressor,
-    ) -> Result<BatchStats, ApiError> {
-        if self.deltas.load(Ordering::Acquire) {
-            let (known, deltas) = batch.encode_deltas(&self.cache);
-            self.known.fetch_add(known, Ordering::Relaxed);
-            self.delta_pages.fetch_add(deltas, Ordering::Relaxed);
-        }
-        let mut stats = BatchStats {
-            content: batch.content().len() as u64,
-            ..BatchStats::default()
-        };
-        if stats.content == 0 {
-            return Ok(stats);
-        }
-        if sample {
-            for (index, method) in Method::ALL.into_iter().enumerate() {
-                stats.samples[index] = Some(compress_sample(batch, compressor, method, TRIAL_PAGES)?);
-            }
-        }
-        let Some(method) = method else { return Ok(stats) };
-        let pages = batch.content().len() / PAGE_SIZE;
-        let (from, to, _) = compress_sample(batch, compressor, method, pages.div_ceil(SAMPLE_SHARE))?;
-        if to.saturating_mul(1000) >= from.saturating_mul(INCOMPRESSIBLE_PER_MILLE as u64) {
-            return Ok(stats);
-        }
-        let began = Instant::now();
-        if let Some(length) = batch.compress(method, compressor)? {
-            stats.compressed = Some((method, stats.content, length as u64, began.elapsed()));
-        }
-        Ok(stats)
-    }
-
-    /// Records the measurements of a sent batch.
-    pub fn record(&self, stats: &BatchStats) {
-        if self.mode == CompressionMode::Auto && self.features & feature::ENCODED != 0 {
-            self.selector().record(self.origin.elapsed(), stats);
-        }
+    /// Records that the link of one stream needed `took` for `bytes`.
+    pub fn record(&self, bytes: u64, took: Duration) {
+        self.sent_bytes.fetch_add(bytes, Ordering::Relaxed);
+        let ns = u64::try_from(took.as_nanos()).unwrap_or_default();
+        self.link_ns.fetch_add(ns, Ordering::Relaxed);
     }
 }
 
-/// Compresses about `pages` pages, spread over the batch. Returns input bytes, output bytes and duration.
-fn compress_sample(
-    batch: &Batch,
-    compressor: &mut Compressor,
-    method: Method,
-    pages: usize,
-) -> Result<(u64, u64, std::time::Duration), ApiError> {
-    let content = batch.content();
-    let all = content.len() / PAGE_SIZE;
-    let pages = pages.clamp(1, all.max(1));
-    let mut sample = Vec::with_capacity(pages * PAGE_SIZE);
-    for index in 0..pages.min(all) {
-        let at = index * all / pages * PAGE_SIZE;
-        sample.extend_from_slice(&content[at..at + PAGE_SIZE]);
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::encode::compress::Method;
+
+    /// Whether the second round has deltas if each of two streams carried `mib_s` in the first, and `deltas` of 10,000
+    /// cached pages were small changes.
+    fn has_deltas(mode: CompressionMode, mib_s: u64, deltas: u64) -> bool {
+        let encoder = Encoder::new(mode, feature::ALL, 2);
+        encoder.record(mib_s << 20, Duration::from_secs(1));
+        encoder.known.store(10_000, Ordering::Relaxed);
+        encoder.delta_pages.store(deltas, Ordering::Relaxed);
+        encoder.begin_round(2);
+        encoder.uses_deltas()
     }
-    let mut out = vec![0; Compressor::max_output_size(sample.len())];
-    let began = Instant::now();
-    let length = compressor.compress(method, &sample, &mut out)?;
-    let took = began.elapsed();
-    let from = sample.len() as u64;
-    Ok((from, length.map_or(from, |length| length as u64), took))
+
+    #[test]
+    fn auto_mode_uses_deltas_only_on_slow_links_with_a_good_hit_rate() {
+        assert!(has_deltas(CompressionMode::Auto, 100, 2000));
+        assert!(!has_deltas(CompressionMode::Auto, 100, 1000));
+        assert!(!has_deltas(CompressionMode::Auto, 300, 2000));
+        assert!(!has_deltas(CompressionMode::Auto, 0, 2000));
+        assert!(has_deltas(CompressionMode::Always(Method::Lz4), 300, 2000));
+        assert!(!has_deltas(CompressionMode::Off, 100, 2000));
+    }
+
+    #[test]
+    fn nothing_is_encoded_for_a_target_that_lacks_an_encoding() {
+        let encoder = Encoder::new(
+            CompressionMode::Always(Method::Zstd),
+            feature::ALL & !feature::ZSTD,
+            2,
+        );
+        assert_eq!(encoder.mode(), CompressionMode::Off);
+    }
 }

@@ -94,11 +94,9 @@ impl Sent {
         self.bytes += other.bytes;
     }
 
-    /// Content bytes for the bandwidth estimate. A quarter of the bytes saved by encoding is subtracted, because the
-    /// next pages may compress less well.
+    /// Content bytes for the bandwidth estimate.
     pub(super) fn effective_bytes(self) -> u64 {
-        let content = self.pages.saturating_mul(PAGE_SIZE as u64);
-        content - content.saturating_sub(self.bytes) / 4
+        crate::meter::effective_bytes(self.pages.saturating_mul(PAGE_SIZE as u64), self.bytes)
     }
 }
 

@@ -102,6 +102,11 @@ impl HoleMerger {
         self.is_extent_allocated
     }
 
+    /// The last hole that was found. A job that lies in it may have any length.
+    pub fn known(&self) -> Run {
+        self.known
+    }
+
     /// Takes the pending run, which the caller must send.
     pub fn take(&mut self) -> Option<Run> {
         Some(std::mem::replace(&mut self.pending, NONE)).filter(|pending| pending.count > 0)

@@ -96,6 +96,21 @@ impl IndexedSet {
         runs
     }
 
+    /// Removes and returns the lowest pages, as far as they are whole adjacent huge pages within `bounds`.
+    pub fn take_run_within(&mut self, bounds: Run) -> Option<Run> {
+        let mut taken: Option<Run> = None;
+        while let Some((words, HUGE_PAGE_PAGES)) = self.first_huge_page()
+            && let first = words.start as u64 * 64
+            && taken.map_or(first >= bounds.first, |run| first == run.end())
+            && first + HUGE_PAGE_PAGES <= bounds.end()
+        {
+            self.pages.words[words].fill(0);
+            self.count -= HUGE_PAGE_PAGES;
+            taken.get_or_insert(Run { first, count: 0 }).count += HUGE_PAGE_PAGES;
+        }
+        taken
+    }
+
     /// The words of the lowest occupied huge page, and the number of pages in them.
     fn first_huge_page(&mut self) -> Option<(Range<usize>, u64)> {
         while self.count > 0 {
@@ -148,5 +163,26 @@ mod tests {
                 prop_assert_eq!(taken, expected.runs());
             }
         }
+    }
+
+    #[test]
+    fn long_run_has_only_whole_huge_pages_of_the_set_within_its_bounds() {
+        let huge = |first: u64, count: u64| Run {
+            first: first * HUGE_PAGE_PAGES,
+            count: count * HUGE_PAGE_PAGES,
+        };
+        let mut set = IndexedSet::full(10 * HUGE_PAGE_PAGES);
+        set.remove(5 * HUGE_PAGE_WORDS, 1);
+        assert_eq!(set.take_run_within(huge(1, 9)), None);
+        assert_eq!(
+            set.take_run_within(Run {
+                first: 0,
+                count: 1500
+            }),
+            Some(huge(0, 2))
+        );
+        assert_eq!(set.take_run_within(huge(0, 10)), Some(huge(2, 3)));
+        assert_eq!(set.take_run_within(huge(0, 10)), None);
+        assert_eq!(set.count(), 5 * HUGE_PAGE_PAGES - 1);
     }
 }

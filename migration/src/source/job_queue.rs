@@ -1,25 +1,25 @@
-//! Decides which stream sends which job.
+//! Decides which worker sends which job.
 //!
-//! The target's kernel clears a huge page when it is first written, and other streams that write to it wait meanwhile. So
-//! the jobs of one huge page form a group, which one stream takes. At the end of a round, a stream without work takes
+//! The target's kernel clears a huge page when it is first written, and other workers that write to it wait meanwhile. So
+//! the jobs of one huge page form a group, which one worker takes. At the end of a round, a worker without work takes
 //! over jobs of the others.
 //!
 //! Groups need a longer queue. Queued pages cannot be deferred any more and delay a switch to post-copy, so jobs are
-//! grouped only for fast streams.
+//! grouped only for fast workers.
 
 use std::collections::VecDeque;
 
 use super::page_sender::Job;
 use crate::pages::HUGE_PAGE_PAGES;
 
-/// Queued jobs per stream, so that no stream waits for the engine.
-const JOBS_PER_STREAM: usize = 4;
-/// As [`JOBS_PER_STREAM`] for grouped jobs: two huge pages.
-const GROUPED_JOBS_PER_STREAM: usize = 16;
+/// Queued jobs per worker, so that no worker waits for the engine.
+const JOBS_PER_WORKER: usize = 4;
+/// As [`JOBS_PER_WORKER`] for grouped jobs: two huge pages.
+const GROUPED_JOBS_PER_WORKER: usize = 16;
 
 type Group = VecDeque<Job>;
 
-/// The jobs that no stream has begun.
+/// The jobs that no worker has begun.
 #[derive(Debug, Default)]
 pub(super) struct JobQueue {
     /// The group that may get more jobs.
@@ -27,31 +27,31 @@ pub(super) struct JobQueue {
     /// Complete groups, and the number of their jobs.
     groups: VecDeque<Group>,
     queued: usize,
-    /// For each stream, the rest of the group that it has taken.
+    /// For each worker, the rest of the group that it has taken.
     taken: Vec<Group>,
-    /// Streams from this one on take no new jobs.
+    /// Workers from this one on take no new jobs.
     pub active: usize,
     /// Whether new jobs are grouped.
     pub is_grouping: bool,
 }
 
 impl JobQueue {
-    /// Adds a stream, and returns its number.
-    pub fn add_stream(&mut self) -> usize {
+    /// Adds a worker, and returns its number.
+    pub fn add_worker(&mut self) -> usize {
         self.taken.push(Group::new());
         self.taken.len() - 1
     }
 
-    pub fn streams(&self) -> usize {
+    pub fn workers(&self) -> usize {
         self.taken.len()
     }
 
     fn capacity(&self) -> usize {
         self.active
             * if self.is_grouping {
-                GROUPED_JOBS_PER_STREAM
+                GROUPED_JOBS_PER_WORKER
             } else {
-                JOBS_PER_STREAM
+                JOBS_PER_WORKER
             }
     }
 
@@ -76,20 +76,20 @@ impl JobQueue {
         self.queued > before
     }
 
-    /// The next job for `stream`. `is_ending`: the round gets no more jobs.
-    pub fn pop(&mut self, stream: usize, is_ending: bool) -> Option<Job> {
+    /// The next job for `worker`. `is_ending`: the round gets no more jobs.
+    pub fn pop(&mut self, worker: usize, is_ending: bool) -> Option<Job> {
         if is_ending {
             self.close_group();
         }
-        if self.taken[stream].is_empty() && stream < self.active {
+        if self.taken[worker].is_empty() && worker < self.active {
             if let Some(group) = self.groups.pop_front() {
                 self.queued -= group.len();
-                self.taken[stream] = group;
+                self.taken[worker] = group;
             } else if is_ending {
                 return self.taken.iter_mut().max_by_key(|group| group.len())?.pop_back();
             }
         }
-        self.taken[stream].pop_front()
+        self.taken[worker].pop_front()
     }
 
     fn close_group(&mut self) {
@@ -111,7 +111,7 @@ mod tests {
     use crate::pages::Run;
     use crate::source::page_sender::Content;
 
-    /// A queue for two streams with consecutive jobs of 64 pages.
+    /// A queue for two workers with consecutive jobs of 64 pages.
     fn queue(is_grouping: bool, jobs: u64) -> JobQueue {
         let mut queue = JobQueue {
             active: 2,
@@ -134,11 +134,11 @@ mod tests {
         queue
     }
 
-    /// The numbers of the jobs that each stream gets if they take turns.
+    /// The numbers of the jobs that each worker gets if they take turns.
     fn drain(queue: &mut JobQueue, is_ending: bool) -> [Vec<u64>; 2] {
         let mut jobs = [Vec::new(), Vec::new()];
-        for stream in [0, 1].repeat(30) {
-            jobs[stream].extend(queue.pop(stream, is_ending).map(|job| job.runs[0].first / 64));
+        for worker in [0, 1].repeat(30) {
+            jobs[worker].extend(queue.pop(worker, is_ending).map(|job| job.runs[0].first / 64));
         }
         jobs
     }

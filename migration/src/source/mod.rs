@@ -13,6 +13,7 @@ mod indexed_set;
 mod job_queue;
 mod page_queue;
 mod page_sender;
+mod page_stream;
 mod protocol;
 mod sender_pool;
 mod stream_count;
@@ -38,6 +39,7 @@ use dial::{Dial, several};
 use encoder::Encoder;
 use hole_merger::{HoleMerger, MergeResult};
 use page_sender::{Content, HOLE_QUERY_PAGES, Job, PageSender};
+use page_stream::PageStream;
 use sender_pool::SenderPool;
 use stream_stats::AllStreamStats;
 use stream_tuner::StreamTuner;
@@ -45,6 +47,7 @@ use stream_tuner::StreamTuner;
 use crate::codec::{CpuDescription, Frame, Hello, Join, Message, bad_frame};
 use crate::control::Control;
 use crate::convergence::{Costs, Intent};
+use crate::encode::selector::CompressionMode;
 use crate::handshake::{self, VERSIONS, feature};
 use crate::pages::{PAGE_SIZE, PageSet, RegionEnds, Run};
 use crate::post_copy::{self, UnsentPages};
@@ -135,7 +138,7 @@ pub fn run<S: Stream>(
         rate_limiter,
         control,
         &stream_stats,
-        Encoder::uncompressed(origin),
+        Encoder::uncompressed(),
     );
     let stream = match FramedStream::new(stream, params.idle_timeout, &pool) {
         Ok(stream) => stream,
@@ -145,7 +148,8 @@ pub fn run<S: Stream>(
     let outcome = thread::scope(|scope| {
         let mut driver = Driver {
             vm,
-            sender: PageSender::for_control_channel(stream, stream_stats.get(0)),
+            channel: Mutex::new(PageStream::for_control_channel(stream, stream_stats.get(0))),
+            sender: PageSender::default(),
             dial: &dial,
             plaintext: config.hello.plaintext,
             options: params.options,
@@ -199,7 +203,7 @@ impl Params {
         } else {
             feature::ALL_POST_COPY
         };
-        encoder::offered_features(encoder::compression_mode(self.options.compression)) & !refused
+        encoder::offered_features(CompressionMode::of_option(self.options.compression)) & !refused
     }
 
     /// The configuration of the protocol for a VM with this memory and these costs.
@@ -240,7 +244,9 @@ impl Params {
 /// Runs the protocol: executes its actions and reports their results as events.
 struct Driver<'scope, 'env, S> {
     vm: &'env dyn SourceVm,
-    sender: PageSender<'env, S>,
+    /// The control channel, and the buffers for pages that travel on it.
+    channel: Mutex<PageStream<'env, S>>,
+    sender: PageSender,
     dial: Dial<'env, S>,
     plaintext: bool,
     options: MigrationOptions,
@@ -301,6 +307,7 @@ impl<'env, S: Stream + 'env> Driver<'_, 'env, S> {
                     self.must_describe_cpu = true;
                     protocol.set_costs(costs, &self.options);
                 }
+                protocol.set_known_hole(self.hole_merger.known());
                 protocol.set_bandwidth(self.control.bandwidth());
                 actions = protocol.handle(self.origin.elapsed(), event).into();
             }
@@ -316,7 +323,7 @@ impl<'env, S: Stream + 'env> Driver<'_, 'env, S> {
         {
             return Some(failure);
         }
-        let stream = &mut self.sender.stream;
+        let stream = framed(&mut self.channel);
         let sent = self.changed_blocks.send_before(action, self.vm, stream);
         sent.err().map(|error| self.on_stream_error(error))
     }
@@ -330,21 +337,16 @@ impl<'env, S: Stream + 'env> Driver<'_, 'env, S> {
                 self.throttled = percent > 0;
                 self.vm.throttle(percent);
             }
-            Action::Send(message @ Message::Cancel(_)) => self.sender.stream.send_final(&message),
+            Action::Send(message @ Message::Cancel(_)) => framed(&mut self.channel).send_final(&message),
             Action::Send(message) => {
-                let sent = self.sender.stream.send(&message);
+                let sent = framed(&mut self.channel).send(&message);
                 return sent.err().map(|error| self.on_stream_error(error));
             }
             _ if self.control.is_cancelled() => return Some(Event::Cancelled),
             Action::Receive => return Some(self.receive().unwrap_or_else(Event::from)),
             Action::Encode { features, streams } => {
-                let compression_mode = encoder::compression_mode(self.options.compression);
-                self.pool.set_encoder(Encoder::new(
-                    compression_mode,
-                    features,
-                    streams.min(self.tuner.active()),
-                    self.origin,
-                ));
+                let mode = CompressionMode::of_option(self.options.compression);
+                (self.pool).set_encoder(Encoder::new(mode, features, streams.min(self.tuner.active())));
             }
             Action::OpenStreams { count, token } => {
                 let opened = self.open_streams(count, &token);
@@ -366,7 +368,7 @@ impl<'env, S: Stream + 'env> Driver<'_, 'env, S> {
             }
             Action::StartPostCopy => {
                 // The target places single pages from now on.
-                self.pool.use_streams(self.tuner.active(), false);
+                self.pool.use_workers(self.tuner.active(), false);
                 self.vm.post_copy_started();
             }
             Action::SendRequested { round, runs } => {
@@ -378,13 +380,11 @@ impl<'env, S: Stream + 'env> Driver<'_, 'env, S> {
                     uncompressed: true,
                     content: Content::Unknown,
                 };
-                let sent = self.pool.send_with(&mut self.sender, &job);
+                let sent = self.pool.send_with(&mut self.sender, &self.channel, &job);
                 return sent.err().map(Event::from);
             }
             Action::SendRemaining { round, pages } => {
-                self.sender
-                    .stream
-                    .set_timeout(self.idle_timeout * post_copy::TIMEOUT_FACTOR);
+                framed(&mut self.channel).set_timeout(self.idle_timeout * post_copy::TIMEOUT_FACTOR);
                 *self.unsent() = UnsentPages::new(pages);
                 return self.send_remaining(round).err().map(Event::ConnectionFailed);
             }
@@ -409,7 +409,7 @@ impl<'env, S: Stream + 'env> Driver<'_, 'env, S> {
             Ok(description) => Message::CpuDescription(CpuDescription { description }),
             Err(fault) => return Some(self.on_vm_failure(fault)),
         };
-        if let Err(error) = self.sender.stream.send(&message) {
+        if let Err(error) = framed(&mut self.channel).send(&message) {
             return Some(self.on_stream_error(error));
         }
         match self.receive().unwrap_or_else(Event::from) {
@@ -473,7 +473,7 @@ impl<'env, S: Stream + 'env> Driver<'_, 'env, S> {
     }
 
     fn receive(&mut self) -> Result<Event, StreamError> {
-        match self.sender.stream.receive(&mut self.buffer)? {
+        match framed(&mut self.channel).receive(&mut self.buffer)? {
             (Frame::Message(message), _) => {
                 if let Message::HelloAck(ack) = &message {
                     self.changed_blocks.is_agreed = ack.features & feature::CHANGED_BLOCKS != 0;
@@ -491,6 +491,7 @@ impl<'env, S: Stream + 'env> Driver<'_, 'env, S> {
         let kind = ConnectionKind::Pages {
             plaintext: self.plaintext,
         };
+        let mut streams = Vec::new();
         for (index, stream) in (0..).zip(several(self.dial, kind, count)) {
             let mut stream = FramedStream::new(stream?, self.idle_timeout, self.control)?;
             stream.send(&Message::Join(Join {
@@ -499,23 +500,26 @@ impl<'env, S: Stream + 'env> Driver<'_, 'env, S> {
             }))?;
             // Both sides start a new frame sequence after the join.
             let stats = self.pool.stats(index);
-            let stream = FramedStream::new(stream.into_stream(), self.idle_timeout, stats)?;
-            self.pool
-                .spawn_worker(self.scope, PageSender::for_page_stream(stream, stats))?;
+            streams.push(FramedStream::new(stream.into_stream(), self.idle_timeout, stats)?);
         }
+        let workers = match CompressionMode::of_option(self.options.compression) {
+            CompressionMode::Off => count,
+            _ => stream_count::workers(count, processors()),
+        };
+        self.pool.spawn_workers(self.scope, streams, workers)?;
         self.streams = count;
-        self.tuner.set_open(count);
-        self.pool.use_streams(self.tuner.active(), false);
+        self.tuner = StreamTuner::new(self.tuner.active().min(count), workers);
+        self.pool.use_workers(self.tuner.active(), false);
         Ok(())
     }
 
     fn reconnect(&mut self, token: Vec<u8>, delay: Duration) -> Result<(), StreamError> {
-        self.sender.stream.hang_up();
+        framed(&mut self.channel).hang_up();
         thread::sleep(delay);
         let stream = (self.dial)(ConnectionKind::Reconnect)?;
         let mut stream = FramedStream::new(stream, self.idle_timeout, self.control)?;
         stream.send(&Message::Join(Join { token, stream: 0 }))?;
-        Ok(self.sender.stream.replace(stream.into_stream())?)
+        Ok(framed(&mut self.channel).replace(stream.into_stream())?)
     }
 
     fn send_batch(&mut self, job: Job) -> Result<Sent, StreamError> {
@@ -540,7 +544,7 @@ impl<'env, S: Stream + 'env> Driver<'_, 'env, S> {
         update(&mut self.tuner);
         let (active, is_fast) = (self.tuner.active(), self.tuner.is_fast());
         if (active, is_fast) != before {
-            self.pool.use_streams(active, is_fast);
+            self.pool.use_workers(active, is_fast);
         }
     }
 
@@ -558,7 +562,7 @@ impl<'env, S: Stream + 'env> Driver<'_, 'env, S> {
             job.content = Content::Allocated;
         }
         if self.streams == 0 {
-            return self.pool.send_with(&mut self.sender, &job);
+            return self.pool.send_with(&mut self.sender, &self.channel, &job);
         }
         let pending = self.hole_merger.take();
         let mut sent = self.submit_hole(pending)?;
@@ -632,12 +636,18 @@ impl<'env, S: Stream + 'env> Driver<'_, 'env, S> {
     /// where it may be readable although sending fails.
     fn on_stream_error(&mut self, error: StreamError) -> Event {
         if error != StreamError::Cancelled
-            && let Some(message @ Message::Refusal(_)) = self.sender.stream.receive_final(REFUSAL_TIMEOUT)
+            && let Some(message @ Message::Refusal(_)) =
+                framed(&mut self.channel).receive_final(REFUSAL_TIMEOUT)
         {
             return Event::Received(message);
         }
         error.into()
     }
+}
+
+/// The control channel, which only the driver's thread uses.
+fn framed<'s, 'env, S>(channel: &'s mut Mutex<PageStream<'env, S>>) -> &'s mut FramedStream<'env, S> {
+    &mut channel.get_mut().unwrap_or_else(PoisonError::into_inner).framed
 }
 
 impl From<StreamError> for Event {

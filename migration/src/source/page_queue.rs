@@ -98,6 +98,11 @@ impl PageQueue {
         }
     }
 
+    /// The next pages of the round as one run of any length, if they begin within `bounds`. It ends there too.
+    pub fn take_run_within(&mut self, bounds: Run) -> Option<Run> {
+        self.pending.take_run_within(bounds)
+    }
+
     /// Moves `rewritten`, the pages written since the round began, to the next round, whether or not they were already
     /// sent.
     pub fn defer_rewritten(&mut self, mut rewritten: PageSet) {

@@ -2,18 +2,19 @@
 //! rate limit.
 
 use std::io::IoSlice;
+use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use super::encoder::Encoder;
 use super::events::Sent;
-use super::stream_stats::StreamStats;
+use super::page_stream::PageStream;
 use crate::codec::Batch;
 use crate::control::Control;
-use crate::encode::compress::Compressor;
-use crate::encode::selector::BatchStats;
+use crate::encode::packer::Packer;
+use crate::encode::selector::CompressionMode;
 use crate::pages::{PAGE_SIZE, RegionEnds, Run};
 use crate::rate_limiter::RateLimiter;
-use crate::transport::{FramedStream, Stream, StreamError};
+use crate::transport::{Stream, StreamError};
 use crate::vm::SourceVm;
 
 /// Interval of hole queries in partly allocated memory in the first round, in pages. In later rounds the VM is queried
@@ -43,7 +44,11 @@ pub(super) enum Content {
 }
 
 /// Waits until the rate limiter allows `bytes`, or until the migration is cancelled.
-fn wait_for_budget(rate_limiter: &RateLimiter, bytes: usize, control: &Control) -> Result<(), StreamError> {
+fn wait_for_rate_limit(
+    rate_limiter: &RateLimiter,
+    bytes: usize,
+    control: &Control,
+) -> Result<(), StreamError> {
     const POLL_INTERVAL: Duration = Duration::from_millis(20);
     let wait = rate_limiter.charge(bytes);
     let until = Instant::now() + wait;
@@ -59,82 +64,80 @@ fn wait_for_budget(rate_limiter: &RateLimiter, bytes: usize, control: &Control) 
     }
 }
 
-/// A stream with its send buffer.
-pub(super) struct PageSender<'c, S> {
-    pub stream: FramedStream<'c, S>,
-    stats: &'c StreamStats<'c>,
-    batch: Batch,
-    compressor: Compressor,
-    /// Whether pages may be sent without a checksum.
-    without_crc: bool,
-    /// Whether the stream may carry `PageList` frames.
-    page_lists: bool,
+/// What all workers of a migration use.
+pub(super) struct Sending<'a> {
+    pub vm: &'a dyn SourceVm,
+    pub regions: &'a RegionEnds,
+    pub encoder: &'a Encoder,
+    pub rate_limiter: &'a RateLimiter,
+    pub control: &'a Control,
 }
 
-impl<'c, S: Stream> PageSender<'c, S> {
-    /// Creates a sender for the control channel.
-    pub fn for_control_channel(stream: FramedStream<'c, S>, stats: &'c StreamStats<'c>) -> Self {
-        Self {
-            stream,
-            stats,
-            batch: Batch::default(),
-            compressor: Compressor::default(),
-            without_crc: false,
-            page_lists: false,
-        }
-    }
+/// Locks a stream that several workers may share.
+pub(super) fn lock<'s, 'c, S>(stream: &'s Mutex<PageStream<'c, S>>) -> MutexGuard<'s, PageStream<'c, S>> {
+    stream.lock().unwrap_or_else(PoisonError::into_inner)
+}
 
-    /// Creates a sender for a page stream.
-    pub fn for_page_stream(stream: FramedStream<'c, S>, stats: &'c StreamStats<'c>) -> Self {
-        Self {
-            without_crc: stream.has_integrity(),
-            page_lists: true,
-            stream,
-            stats,
-            batch: Batch::default(),
-            compressor: Compressor::default(),
-        }
-    }
+/// The buffers of one worker.
+#[derive(Default)]
+pub(super) struct PageSender {
+    batch: Batch,
+    packer: Packer,
+}
 
-    /// Whether the kernel still has unsent data of this stream; `last_unacknowledged`: as in
-    /// [`FramedStream::unacknowledged`]. If that number does not change, the stream is stalled.
-    pub fn has_unacknowledged(&self, last_unacknowledged: &mut Option<u64>) -> bool {
-        let pending = self.stream.unacknowledged(last_unacknowledged).0 > 0;
-        self.stats.set_kernel_pending(pending);
-        pending
-    }
-
-    /// Sends the pages of `job`.
-    pub fn send(
+impl PageSender {
+    /// Sends the pages of `job`. The stream is free for other workers while they are read and compressed.
+    pub fn send<S: Stream>(
         &mut self,
         job: &Job,
-        vm: &dyn SourceVm,
-        regions: &RegionEnds,
-        encoder: &Encoder,
-        rate_limiter: &RateLimiter,
-        control: &Control,
+        stream: &Mutex<PageStream<'_, S>>,
+        sending: &Sending<'_>,
     ) -> Result<Sent, StreamError> {
-        let Self {
-            stream,
-            stats,
-            batch,
-            compressor,
-            without_crc,
-            page_lists,
-        } = self;
-        stats.set_queued(job.runs.iter().map(|run| run.count).sum());
-        batch.begin(job.round);
-        let plan = (!job.uncompressed).then(|| encoder.plan()).flatten();
-        // No page lists in a post-copy: the guest is running, so each page must be verified before it is placed.
-        let allows_list = *page_lists && !job.uncompressed;
-        // Pages can be borrowed because TLS reads them once. Checksums and encodings need a stable copy instead.
-        let is_borrowed = allows_list && *without_crc && plan.is_none() && vm.lends_pages();
-        let mut borrowed = Vec::new();
-        let mut add = |batch: &mut Batch, run: Run| match is_borrowed {
-            true => add_borrowed(batch, run, vm, &mut borrowed),
-            false => batch.add(run, |first, out| vm.read_pages(first, out)),
+        let pages: u64 = job.runs.iter().map(|run| run.count).sum();
+        let bytes = usize::try_from(pages).map_or(usize::MAX, |pages| pages.saturating_mul(PAGE_SIZE));
+        let mode = match job.uncompressed {
+            true => CompressionMode::Off,
+            false => sending.encoder.mode(),
         };
-        for run in job.runs.iter().flat_map(|run| regions.split(*run)) {
+        let mut locked = lock(stream);
+        locked.stats.set_queued(pages);
+        let budget = match mode {
+            CompressionMode::Auto if job.capped => locked.budget(bytes).max(sending.rate_limiter.backlog()),
+            CompressionMode::Auto => locked.budget(bytes),
+            CompressionMode::Off | CompressionMode::Always(_) => Duration::ZERO,
+        };
+        // No page lists in a post-copy: the guest is running, so each page must be verified before it is placed.
+        let (allows_list, without_crc) = (locked.page_lists && !job.uncompressed, locked.without_crc);
+        drop(locked);
+        let level = self.packer.choose(mode, bytes, budget);
+        let uses_deltas = !job.uncompressed && sending.encoder.uses_deltas();
+        // Pages can be borrowed because TLS reads them once. Checksums and encodings need a stable copy instead.
+        let borrows =
+            allows_list && without_crc && level.is_none() && !uses_deltas && sending.vm.lends_pages();
+        let mut borrowed = borrows.then(Vec::new);
+        self.read(job, sending, borrowed.as_mut());
+        if uses_deltas {
+            sending.encoder.encode_deltas(&mut self.batch);
+        }
+        if let Some(level) = level {
+            self.batch.compress(level, &mut self.packer)?;
+        }
+        let mut locked = lock(stream);
+        if mode == CompressionMode::Auto {
+            locked.observe_queue();
+        }
+        self.write(job, &mut locked, sending, allows_list, borrowed)
+    }
+
+    /// Fills the batch. With `borrowed`, the content goes there instead of being copied.
+    fn read<'vm>(&mut self, job: &Job, sending: &Sending<'vm>, mut borrowed: Option<&mut Vec<&'vm [u8]>>) {
+        let (batch, vm) = (&mut self.batch, sending.vm);
+        batch.begin(job.round);
+        let mut add = |batch: &mut Batch, run: Run| match &mut borrowed {
+            Some(parts) => add_borrowed(batch, run, vm, parts),
+            None => batch.add(run, |first, out| vm.read_pages(first, out)),
+        };
+        for run in job.runs.iter().flat_map(|run| sending.regions.split(*run)) {
             match job.content {
                 Content::Hole => batch.add_zeros(run),
                 Content::Unknown if job.round == 1 => {
@@ -148,21 +151,26 @@ impl<'c, S: Stream> PageSender<'c, S> {
                 Content::Unknown | Content::Allocated => add(batch, run),
             }
         }
-        let mut batch_stats = match plan {
-            Some(plan) => encoder.encode(plan, batch, compressor)?,
-            None => BatchStats {
-                content: batch.pages() * PAGE_SIZE as u64,
-                ..BatchStats::default()
-            },
-        };
+    }
+
+    /// Writes the frames of the batch.
+    fn write<S: Stream>(
+        &mut self,
+        job: &Job,
+        stream: &mut PageStream<'_, S>,
+        sending: &Sending<'_>,
+        allows_list: bool,
+        borrowed: Option<Vec<&[u8]>>,
+    ) -> Result<Sent, StreamError> {
+        let batch = &mut self.batch;
         let mut sent = Sent {
             pages: batch.pages(),
             zero_pages: batch.zero_pages(),
             bytes: 0,
         };
-        let as_list = allows_list && batch.has_long_runs();
+        let (as_list, mut writing) = (allows_list && batch.has_long_runs(), Duration::ZERO);
         for kind in FrameKind::ALL {
-            let sequence = stream.next_sequence();
+            let sequence = stream.framed.next_sequence();
             let pages = match kind {
                 FrameKind::Deltas => batch.delta_pages(),
                 FrameKind::CompressedPages | FrameKind::Uncompressed => sent.pages - batch.delta_pages(),
@@ -171,33 +179,28 @@ impl<'c, S: Stream> PageSender<'c, S> {
             let frame = match kind {
                 FrameKind::Deltas => batch.seal_deltas(sequence)?,
                 FrameKind::CompressedPages => batch.seal_compressed(sequence)?,
-                FrameKind::Uncompressed if is_borrowed => batch.seal_page_list_only(sequence)?,
-                FrameKind::Uncompressed if as_list => batch.seal_page_list(sequence, !*without_crc)?,
-                FrameKind::Uncompressed if *without_crc => batch.seal_pages_without_crc(sequence)?,
+                FrameKind::Uncompressed if borrowed.is_some() => batch.seal_page_list_only(sequence)?,
+                FrameKind::Uncompressed if as_list => batch.seal_page_list(sequence, !stream.without_crc)?,
+                FrameKind::Uncompressed if stream.without_crc => batch.seal_pages_without_crc(sequence)?,
                 FrameKind::Uncompressed => batch.seal_pages(sequence)?,
                 FrameKind::Zeros => batch.seal_zeros(sequence)?,
             };
             let Some(frame) = frame else { continue };
             let mut parts = vec![IoSlice::new(frame)];
             if matches!(kind, FrameKind::Uncompressed) {
-                parts.extend(borrowed.drain(..).map(IoSlice::new));
+                parts.extend(borrowed.iter().flatten().map(|part| IoSlice::new(part)));
             }
             let length = parts.iter().map(|part| part.len()).sum();
             let began = Instant::now();
             if job.capped {
-                wait_for_budget(rate_limiter, length, control)?;
+                wait_for_rate_limit(sending.rate_limiter, length, sending.control)?;
             }
-            stats.begin_frame();
-            stream.send_frame_parts(&mut parts)?;
-            let bytes = length as u64;
-            stats.end_frame(bytes, pages);
-            sent.bytes += bytes;
-            batch_stats.sending += began.elapsed();
+            stream.write(&mut parts, pages)?;
+            sent.bytes += length as u64;
+            writing += began.elapsed();
         }
-        batch_stats.wire = sent.bytes;
-        if !job.uncompressed {
-            encoder.record(&batch_stats);
-        }
+        // A write waits only for a full queue, so the link may need longer.
+        (sending.encoder).record(sent.bytes, writing.max(stream.link_time(sent.bytes)));
         Ok(sent)
     }
 }

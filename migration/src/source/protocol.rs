@@ -114,6 +114,8 @@ pub struct SourceProtocol {
     connected_at: Duration,
     /// The pages that still have to be sent to the target.
     queue: PageQueue,
+    /// Pages that were a hole after the dirty log had started.
+    known_hole: Option<Run>,
     peeked_at: Duration,
     peek_interval: Duration,
     round: u32,
@@ -169,6 +171,7 @@ impl SourceProtocol {
         let pages_to_send = if config.hello.local { 0 } else { config.total_pages };
         Self {
             queue: PageQueue::full(pages_to_send, config.drop_deferred),
+            known_hole: None,
             peeked_at: Duration::ZERO,
             peek_interval: PEEK_INTERVAL_MIN,
             config,
@@ -214,6 +217,11 @@ impl SourceProtocol {
     /// Requests a switch to post-copy at the next batch. Ignored unless post-copy is allowed and the target supports it.
     pub fn request_post_copy(&mut self) {
         self.post_copy_requested = true;
+    }
+
+    /// Allows the next batch of the first round to be as long as `hole`, whose pages the driver does not read.
+    pub(super) fn set_known_hole(&mut self, hole: Run) {
+        self.known_hole = Some(hole);
     }
 
     /// Sets the bandwidth limit that the stop rule expects from now on, in bytes per second.
@@ -426,7 +434,11 @@ impl SourceProtocol {
 
     /// Adds the actions to send the next batch, or to end the round and receive its acknowledgement.
     fn next_batch(&mut self, now: Duration, actions: &mut Vec<Action>) {
-        let runs = self.queue.take(JOB_PAGES);
+        let hole = self.known_hole.filter(|_| self.round == 1 && self.streams > 0);
+        let runs = match hole.and_then(|hole| self.queue.take_run_within(hole)) {
+            Some(run) => vec![run],
+            None => self.queue.take(JOB_PAGES),
+        };
         if runs.is_empty() {
             debug_assert_eq!(self.queue.left_in_round(), 0, "a round ends when nothing is due");
             let first = self.await_earlier_ack().or_else(|| self.fetch_early(now));

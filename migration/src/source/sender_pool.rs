@@ -1,10 +1,11 @@
-//! The page streams, each with a worker thread that reads, encodes and sends, so that these steps overlap with each
-//! other and with the engine's own thread.
+//! The page streams with their worker threads, which read, encode and send, so that these steps overlap with each other
+//! and with the engine's own thread. A stream can have several workers, because compression takes more processor time
+//! than sending.
 //!
 //! ```text
-//!  engine ──submit(job)──▶ [ queue, a few jobs a stream ] ──▶ worker 0 ──▶ stream 0
-//!         ◀──sent so far──                                ──▶ worker 1 ──▶ stream 1
-//!  engine ──end_round──▶ when the queue is empty each worker sends StreamEnd on its stream ──▶ total sent
+//!  engine ──submit(job)──▶ [ queue, a few jobs a worker ] ──▶ workers 0, 2 ──▶ stream 0
+//!         ◀──sent so far──                                ──▶ workers 1, 3 ──▶ stream 1
+//!  engine ──end_round──▶ when the queue is empty the last worker of each stream sends StreamEnd ──▶ total sent
 //! ```
 //!
 //! [`JobQueue`] assigns the jobs, so a page can travel on any stream. That is safe because a page is in one job per
@@ -12,7 +13,7 @@
 //! fails reports that once, and all workers stop. The streams are closed only when the pool is shut down, so that the
 //! target learns the reason for an abort from the control channel, and not from a broken stream.
 
-use std::sync::{Condvar, Mutex, MutexGuard, PoisonError, RwLock, RwLockReadGuard};
+use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError, RwLock, RwLockReadGuard};
 use std::thread::{Builder, Scope};
 use std::time::{Duration, Instant};
 
@@ -22,13 +23,14 @@ use drover_proto::{ApiError, Code};
 use super::encoder::Encoder;
 use super::events::Sent;
 use super::job_queue::JobQueue;
-use super::page_sender::{Job, PageSender};
+use super::page_sender::{Job, PageSender, Sending, lock};
+use super::page_stream::PageStream;
 use super::stream_stats::{AllStreamStats, RateMeter, StreamStats};
-use crate::codec::{Message, StreamEnd};
+use crate::codec::StreamEnd;
 use crate::control::Control;
 use crate::pages::RegionEnds;
 use crate::rate_limiter::RateLimiter;
-use crate::transport::{IoMonitor, POLL_INTERVAL, Stream, StreamError};
+use crate::transport::{FramedStream, IoMonitor, POLL_INTERVAL, Stream, StreamError};
 use crate::vm::SourceVm;
 
 /// Interval of progress reports while the engine waits for all streams.
@@ -55,7 +57,8 @@ pub(super) struct SenderPool<'a> {
 #[derive(Default)]
 struct Shared {
     jobs: JobQueue,
-    /// The highest number of streams that have taken jobs at the same time.
+    streams: u32,
+    /// The highest number of workers that have taken jobs at the same time.
     used: u32,
     /// Number of workers that wait for a job.
     idle: usize,
@@ -116,9 +119,8 @@ impl<'a> SenderPool<'a> {
         self.encoder().begin_round(round);
     }
 
-    /// Lets the first `active` streams take jobs. `is_grouping`: each takes whole huge pages.
-    pub fn use_streams(&self, active: u32, is_grouping: bool) {
-        self.encoder().set_streams(active);
+    /// Lets the first `active` workers take jobs. `is_grouping`: each takes whole huge pages.
+    pub fn use_workers(&self, active: u32, is_grouping: bool) {
         let mut queue = self.queue();
         (queue.jobs.active, queue.jobs.is_grouping) = (active as usize, is_grouping);
         queue.used = queue.used.max(active);
@@ -141,7 +143,9 @@ impl<'a> SenderPool<'a> {
 
     /// Reports the progress; during pre-copy including the statistics of each stream. Called by the engine's thread.
     pub fn report(&self, mut progress: Progress) {
-        progress.streams = self.queue().used.max(1);
+        let queue = self.queue();
+        progress.streams = queue.used.min(queue.streams).max(1);
+        drop(queue);
         let mut last_report = self.last_report.lock().unwrap_or_else(PoisonError::into_inner);
         last_report.progress = None;
         if progress.phase() == MigrationPhase::PreCopy {
@@ -173,38 +177,54 @@ impl<'a> SenderPool<'a> {
     /// Sends a job on the caller's own stream.
     pub fn send_with<S: Stream>(
         &self,
-        sender: &mut PageSender<'_, S>,
+        sender: &mut PageSender,
+        stream: &Mutex<PageStream<'_, S>>,
         job: &Job,
     ) -> Result<Sent, StreamError> {
-        sender.send(
-            job,
-            self.vm,
-            self.regions,
-            &self.encoder(),
-            self.rate_limiter,
-            self.control,
-        )
+        let sending = Sending {
+            vm: self.vm,
+            regions: self.regions,
+            encoder: &self.encoder(),
+            rate_limiter: self.rate_limiter,
+            control: self.control,
+        };
+        sender.send(job, stream, &sending)
     }
 
-    /// Spawns a worker thread for the stream of `sender`.
-    pub fn spawn_worker<'scope, 'env, S: Stream + 'env>(
+    /// Spawns `workers` threads, at least one for each of `streams`. The first ones have a stream each.
+    pub fn spawn_workers<'scope, 'env, S: Stream + 'env>(
         &'env self,
         scope: &'scope Scope<'scope, 'env>,
-        sender: PageSender<'env, S>,
+        streams: Vec<FramedStream<'env, S>>,
+        workers: u32,
     ) -> Result<(), ApiError>
     where
         'env: 'scope,
     {
-        let stream = self.queue().jobs.add_stream();
-        let worker = Builder::new().name("pages".to_owned());
-        worker
-            .spawn_scoped(scope, move || self.work(stream, sender))
-            .map_err(|error| {
-                ApiError::new(
-                    Code::Internal,
-                    format!("cannot start the thread of a page stream: {error}"),
-                )
-            })?;
+        let count = u32::try_from(streams.len()).expect("the handshake limits the streams");
+        let workers = workers.max(count);
+        let share = |(index, framed): (u32, _)| {
+            let own_workers = (workers - index).div_ceil(count);
+            Arc::new(Mutex::new(PageStream::for_workers(
+                framed,
+                self.stats(index),
+                own_workers,
+            )))
+        };
+        let streams: Vec<_> = (0..).zip(streams).map(share).collect();
+        self.queue().streams = count;
+        for stream in streams.iter().cycle().take(workers as usize) {
+            let (worker, stream) = (self.queue().jobs.add_worker(), stream.clone());
+            let thread = Builder::new().name("pages".to_owned());
+            thread
+                .spawn_scoped(scope, move || self.work(worker, &stream))
+                .map_err(|error| {
+                    ApiError::new(
+                        Code::Internal,
+                        format!("cannot start the thread of a page stream: {error}"),
+                    )
+                })?;
+        }
         Ok(())
     }
 
@@ -226,7 +246,7 @@ impl<'a> SenderPool<'a> {
         let mut queue = self.queue();
         (queue.ending, queue.ended) = (Some(StreamEnd { round, last }), 0);
         self.wake_workers();
-        while queue.ended < queue.jobs.streams() {
+        while queue.ended < queue.jobs.workers() {
             queue = self.wait(queue)?;
         }
         self.check(&queue)?;
@@ -265,17 +285,14 @@ impl<'a> SenderPool<'a> {
         Ok(self.queue())
     }
 
-    fn work<S: Stream>(&self, stream: usize, mut sender: PageSender<'_, S>) {
-        let mut ended = 0;
+    fn work<S: Stream>(&self, worker: usize, stream: &Mutex<PageStream<'_, S>>) {
+        let (mut sender, mut ended) = (PageSender::default(), 0);
         loop {
-            let done = match self.next_task(stream, ended, &sender) {
-                Task::Send(job) => self.send_with(&mut sender, &job),
+            let done = match self.next_task(worker, ended, stream) {
+                Task::Send(job) => self.send_with(&mut sender, stream, &job),
                 Task::End(end) => {
                     ended = end.round;
-                    sender
-                        .stream
-                        .send(&Message::StreamEnd(end))
-                        .map(|()| Sent::default())
+                    lock(stream).end_round(end).map(|()| Sent::default())
                 }
                 Task::Exit => return,
             };
@@ -297,9 +314,9 @@ impl<'a> SenderPool<'a> {
     }
 
     /// Waits for a task. `ended` is the last round that this worker has ended. While the kernel is still sending the
-    /// data of `sender`, the worker polls the socket. That progress keeps the control channel, on which the engine
+    /// data of `stream`, the worker polls the socket. That progress keeps the control channel, on which the engine
     /// waits, from timing out.
-    fn next_task<S: Stream>(&self, stream: usize, ended: u32, sender: &PageSender<'_, S>) -> Task {
+    fn next_task<S: Stream>(&self, worker: usize, ended: u32, stream: &Mutex<PageStream<'_, S>>) -> Task {
         let mut unacknowledged = None;
         let mut queue = self.queue();
         loop {
@@ -308,7 +325,7 @@ impl<'a> SenderPool<'a> {
             }
             if queue.failed.is_none() {
                 let (is_ending, was_half_empty) = (queue.ending.is_some(), queue.jobs.is_half_empty());
-                if let Some(job) = queue.jobs.pop(stream, is_ending) {
+                if let Some(job) = queue.jobs.pop(worker, is_ending) {
                     if !was_half_empty && queue.jobs.is_half_empty() {
                         self.done.notify_all();
                     }
@@ -318,13 +335,15 @@ impl<'a> SenderPool<'a> {
                     return Task::End(end);
                 }
             }
-            let in_flight = sender.has_unacknowledged(&mut unacknowledged);
+            // A worker that holds the stream may be blocked in a write, and watches the socket itself.
+            let in_flight =
+                (stream.try_lock()).is_ok_and(|stream| stream.has_unacknowledged(&mut unacknowledged));
             let timeout = if in_flight {
                 POLL_INTERVAL
             } else {
                 IDLE_WAKEUP_INTERVAL
             };
-            let is_active = stream < queue.jobs.active;
+            let is_active = worker < queue.jobs.active;
             let wakeup = if is_active { &self.work } else { &self.reserve };
             queue.idle += usize::from(is_active);
             let waited = wakeup.wait_timeout(queue, timeout);
@@ -358,24 +377,18 @@ mod tests {
     use std::os::unix::net::UnixStream;
 
     use super::*;
+    use crate::codec::Kind;
     use crate::pages::Run;
     use crate::source::hole_merger::tests::SparseVm;
     use crate::source::page_sender::Content;
-    use crate::transport::{FramedStream, IDLE_TIMEOUT};
+    use crate::transport::IDLE_TIMEOUT;
 
     #[test]
     fn reserve_streams_end_each_round_without_taking_jobs() {
         let (vm, regions, origin) = (SparseVm::default(), RegionEnds::new(&[]), Instant::now());
         let control = Control::new(|_| {});
         let (stats, limiter) = (AllStreamStats::new(&control, origin), RateLimiter::new(None));
-        let pool = SenderPool::new(
-            &vm,
-            &regions,
-            &limiter,
-            &control,
-            &stats,
-            Encoder::uncompressed(origin),
-        );
+        let pool = SenderPool::new(&vm, &regions, &limiter, &control, &stats, Encoder::uncompressed());
         let job = |round, first| Job {
             round,
             runs: vec![Run { first, count: 64 }],
@@ -385,7 +398,7 @@ mod tests {
         };
         // Returns the pages of the round, and the bytes of the second stream so far.
         let send_round = |(round, active)| {
-            pool.use_streams(active, true);
+            pool.use_workers(active, true);
             let submit = |number: u64| pool.submit(job(round, number * 64)).unwrap().zero_pages;
             let pages = (0..30).map(submit).sum::<u64>() + pool.end_round(round, false).unwrap().zero_pages;
             (
@@ -394,13 +407,10 @@ mod tests {
             )
         };
         let rounds = std::thread::scope(|scope| {
-            let _peers = [0, 1].map(|index| {
-                let (near, far) = UnixStream::pair().unwrap();
-                let stream = FramedStream::new(near, IDLE_TIMEOUT, &control).unwrap();
-                pool.spawn_worker(scope, PageSender::for_page_stream(stream, stats.get(index)))
-                    .unwrap();
-                far
-            });
+            let (near, _peers): (Vec<_>, Vec<_>) = (0..2).map(|_| UnixStream::pair().unwrap()).unzip();
+            let framed = |near| FramedStream::new(near, IDLE_TIMEOUT, &control).unwrap();
+            pool.spawn_workers(scope, near.into_iter().map(framed).collect(), 2)
+                .unwrap();
             let rounds = [(1, 1), (2, 2), (3, 1)].map(send_round);
             pool.shutdown();
             rounds
@@ -409,5 +419,41 @@ mod tests {
             rounds,
             [0, rounds[1].1, rounds[1].1].map(|bytes| (30 * 64, bytes))
         );
+    }
+
+    #[test]
+    fn stream_with_several_workers_ends_each_round_once_and_after_all_its_pages() {
+        const ROUNDS: u32 = 50;
+        let (vm, regions) = (SparseVm::default(), RegionEnds::new(&[]));
+        let control = Control::new(|_| {});
+        let (stats, limiter) = (
+            AllStreamStats::new(&control, Instant::now()),
+            RateLimiter::new(None),
+        );
+        let pool = SenderPool::new(&vm, &regions, &limiter, &control, &stats, Encoder::uncompressed());
+        let (near, far) = UnixStream::pair().unwrap();
+        let [near, mut far] = [near, far].map(|end| FramedStream::new(end, IDLE_TIMEOUT, &control).unwrap());
+        let mut frames = Vec::new();
+        std::thread::scope(|scope| {
+            pool.spawn_workers(scope, vec![near], 3).unwrap();
+            for round in 1..=ROUNDS {
+                pool.use_workers(1 + round % 3, false);
+                for first in 0..20 {
+                    let job = Job {
+                        round,
+                        runs: vec![Run { first, count: 1 }],
+                        capped: true,
+                        uncompressed: true,
+                        content: Content::Hole,
+                    };
+                    pool.submit(job).unwrap();
+                }
+                pool.end_round(round, false).unwrap();
+                frames.extend((0..21).map(|_| far.receive(&mut Vec::new()).map(|(frame, _)| frame.kind())));
+            }
+            pool.shutdown();
+        });
+        let round = [vec![Ok(Kind::Zeros); 20], vec![Ok(Kind::StreamEnd)]].concat();
+        assert!(frames.chunks(21).all(|frames| frames == round), "{frames:?}");
     }
 }

@@ -38,11 +38,23 @@ pub(super) fn for_round_trip(streams: u32, round_trip: Duration) -> u32 {
 /// VMM's memory limit, which covers its socket buffers, grows with the guest.
 const PAGES_PER_OPENED_STREAM: u64 = 1 << 18;
 
+/// Maximum number of workers of a stream. The target's one thread for it decompresses about as fast as these compress.
+const WORKERS_PER_STREAM: u32 = 2;
+
 /// Number of streams to open if an automatic number of `streams` sends from the start. The others are used while they
 /// raise the throughput. Half of the processors are left to the guests.
 pub(super) fn with_reserve(streams: u32, processors: u32, pages: u64) -> u32 {
     let by_guest = u32::try_from(pages / PAGES_PER_OPENED_STREAM).unwrap_or(u32::MAX);
     by_guest.min(processors / 2).min(STREAMS_MAX).max(streams)
+}
+
+/// Number of workers for `streams` open streams whose pages may be compressed. Those beyond the streams are used while
+/// they raise the throughput. Half of the processors are left to the guests.
+pub(super) fn workers(streams: u32, processors: u32) -> u32 {
+    (streams * WORKERS_PER_STREAM)
+        .min(processors / 2)
+        .min(STREAMS_MAX)
+        .max(streams)
 }
 
 /// Number of processors that this process may use.
@@ -94,6 +106,15 @@ mod tests {
     #[test]
     fn a_small_guest_keeps_four_streams_on_a_large_host() {
         assert_eq!([1, 16, 32, 64].map(|gib| automatic(256, gib * GIB)), [4, 4, 8, 8]);
+    }
+
+    #[test]
+    fn a_stream_gets_a_second_worker_only_on_a_large_host() {
+        assert_eq!(
+            [2, 8, 12, 64].map(|processors| workers(4, processors)),
+            [4, 4, 6, 8]
+        );
+        assert_eq!(workers(32, 256), 32);
     }
 
     #[test]

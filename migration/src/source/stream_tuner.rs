@@ -1,5 +1,5 @@
-//! Decides from the measured throughput how many of the open streams send, and whether they are fast. No clock is read
-//! here.
+//! Decides from the pages per second how many of the open streams send, and whether they are fast. Once all streams send,
+//! a further one is a second worker for one of them, which compresses more. No clock is read here.
 //!
 //! ```text
 //!  Measuring ──half as many streams more──▶ WarmingUp ──▶ Comparing ──no gain: previous number──▶ Measuring, later
@@ -77,11 +77,6 @@ impl StreamTuner {
             is_fast: false,
             fast_window: Window::default(),
         }
-    }
-
-    /// Sets the number of streams that the target has agreed to. Must be called before the first measurement.
-    pub fn set_open(&mut self, open: u32) {
-        (self.active, self.open) = (self.active.min(open), open);
     }
 
     /// Number of streams that take jobs.
@@ -173,9 +168,6 @@ mod tests {
         assert_eq!(send(&mut StreamTuner::new(3, 3), 50_000, 5000), [3]);
         assert_eq!(send(&mut StreamTuner::new(8, 2), 50_000, 5000), [2]);
         assert_eq!(send(&mut StreamTuner::new(8, 16), 50_000, 5000), [8, 12, 16]);
-        let mut tuner = StreamTuner::new(8, 16);
-        tuner.set_open(2);
-        assert_eq!(send(&mut tuner, 50_000, 5000), [2]);
     }
 
     #[test]

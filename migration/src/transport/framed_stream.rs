@@ -9,6 +9,7 @@ use super::wakeup::{self, Wakeup};
 use super::{POLL_INTERVAL, PeerTimeout, Stream, failure, is_timeout};
 use crate::codec::{self, Frame, HEADER_BYTES, Kind, Message, bad_frame};
 use crate::control::Control;
+use crate::encode::budget::SendQueue;
 
 /// Time limit for the final message with the reason; the peer may be gone.
 const FINAL_MESSAGE_TIMEOUT: Duration = Duration::from_secs(1);
@@ -366,6 +367,11 @@ impl<'c, S: Stream> FramedStream<'c, S> {
             elsewhere: self.monitor.other_progress(),
             unacknowledged: None,
         }
+    }
+
+    /// See [`Stream::send_queue`].
+    pub(crate) fn send_queue(&self) -> Option<SendQueue> {
+        self.stream.send_queue()
     }
 
     /// Number of written bytes that the peer's host has not acknowledged, and whether it differs from `before`, which

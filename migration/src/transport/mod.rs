@@ -31,6 +31,8 @@ use std::time::Duration;
 
 use drover_proto::{ApiError, Code};
 
+use crate::encode::budget::SendQueue;
+
 pub use framed_stream::{FramedStream, IoMonitor, StreamError};
 pub use listener::Listener;
 pub use local::{LocalListener, connect_local, pass_memory, receive_descriptors};
@@ -68,6 +70,10 @@ pub trait Stream: Read + Write + Send {
     /// For how long the peer's host has not answered, if known. Zero: no answer is outstanding.
     fn unanswered_for(&self) -> Option<Duration> {
         None
+    }
+    /// The state of the kernel's queue, if the stream is a TCP connection.
+    fn send_queue(&self) -> Option<SendQueue> {
+        socket_info::send_queue(self.socket()?.as_fd())
     }
     /// Ends the connection before the stream is dropped, if possible, so that the peer need not wait for its timeout.
     fn hang_up(&self) {}

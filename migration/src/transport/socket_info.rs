@@ -15,6 +15,8 @@ use nix::libc;
 use nix::sys::socket::setsockopt;
 use nix::sys::socket::sockopt::{KeepAlive, TcpKeepCount, TcpKeepIdle, TcpKeepInterval};
 
+use crate::encode::budget::SendQueue;
+
 /// Interval of keepalive probes on an idle connection, in seconds.
 const KEEPALIVE_INTERVAL_S: u32 = 1;
 /// Unanswered probes before the kernel closes the connection: the maximum, since the transport decides that itself.
@@ -44,6 +46,15 @@ pub(super) fn unanswered_for(socket: BorrowedFd<'_>) -> Option<Duration> {
 pub(super) fn round_trip(socket: BorrowedFd<'_>) -> Option<Duration> {
     let micros = tcp_info(socket)?.tcpi_min_rtt;
     (micros != u32::MAX).then(|| Duration::from_micros(micros.into()))
+}
+
+/// The state of the socket's send queue. Before Linux 5.4 its window is 0.
+pub(super) fn send_queue(socket: BorrowedFd<'_>) -> Option<SendQueue> {
+    tcp_info(socket).map(|info| SendQueue {
+        unsent: info.tcpi_notsent_bytes.into(),
+        acknowledged: info.tcpi_bytes_acked,
+        window: info.tcpi_snd_wnd.into(),
+    })
 }
 
 #[allow(unsafe_code, reason = "a socket option that no crate wraps")]

@@ -10,7 +10,8 @@ use drover_migration::codec::{
 };
 use drover_migration::digest::{Totals, digest};
 use drover_migration::encode::cache::Cache;
-use drover_migration::encode::compress::{Compressor, Method};
+use drover_migration::encode::compress::Method;
+use drover_migration::encode::packer::Packer;
 use drover_migration::handshake::feature;
 use drover_proto::{ApiError, Code};
 use proptest::prelude::*;
@@ -88,7 +89,7 @@ fn state(totals: Totals) -> Message {
 
 /// A migration that sends compressed pages first, and deltas from round `deltas_from` on.
 fn encoded(method: Method, deltas_from: u32) -> Vec<u8> {
-    let (cache, mut packer, mut batch) = (Cache::new(64 << 20), Compressor::default(), Batch::default());
+    let (cache, mut packer, mut batch) = (Cache::new(64 << 20), Packer::default(), Batch::default());
     let mut out = stream(&[Message::Hello(hello())], 0);
     let mut sequence = 1;
     for round in 1..=2_u32 {
@@ -104,7 +105,7 @@ fn encoded(method: Method, deltas_from: u32) -> Vec<u8> {
         });
         batch.encode_deltas(&cache);
         if round < deltas_from {
-            batch.compress(method, &mut packer).unwrap();
+            batch.compress(method.into(), &mut packer).unwrap();
         } else if round == 1 {
             batch.encode_deltas(&cache);
         }

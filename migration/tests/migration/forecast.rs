@@ -143,6 +143,7 @@ proptest! {
             working_set: WorkingSet::new(&windows, memory * MIB),
             threads: Threads::default(),
             bandwidth: bandwidth * MIB,
+            packings: Vec::new(),
             costs: Costs::default(),
         };
         let intent = Intent { max_downtime: Duration::from_millis(max_downtime), max_throttle, ..Intent::default() };

@@ -7,8 +7,9 @@ use std::time::Duration;
 use drover_migration::codec::{self, Batch, Frame, Hello, Message, Run};
 use drover_migration::convergence::{Costs, Flush, Intent, fits};
 use drover_migration::encode::cache::Cache;
-use drover_migration::encode::compress::{Compressor, Decompressor, Method};
+use drover_migration::encode::compress::{Decompressor, Method};
 use drover_migration::encode::delta;
+use drover_migration::encode::packer::Packer;
 use drover_migration::handshake::{Expected, TOKEN_BYTES, VERSIONS, feature, regions};
 use drover_migration::source::{self, Outcome};
 use drover_migration::target;
@@ -185,7 +186,7 @@ struct World {
     /// Feature bits of the negotiated page encodings.
     forms: u32,
     cache: Cache,
-    packer: Compressor,
+    packer: Packer,
     unpacker: Decompressor,
     encoded: u64,
     hot_from: usize,
@@ -292,7 +293,7 @@ impl World {
             batch: Batch::default(),
             forms: 0,
             cache: Cache::new(64 * 8 * PAGE_SIZE),
-            packer: Compressor::default(),
+            packer: Packer::default(),
             unpacker: Decompressor::default(),
             encoded: 0,
             throttle: 0,
@@ -549,7 +550,7 @@ impl World {
         }
         if self.forms & feature::ZSTD != 0 && self.rng.below(3) == 0 && !self.batch.content().is_empty() {
             let method = Method::ALL[self.rng.below(2)];
-            let length = self.batch.compress(method, &mut self.packer).unwrap();
+            let length = self.batch.compress(method.into(), &mut self.packer).unwrap();
             self.encoded += u64::from(length.is_some());
         }
         let mut sent = source::Sent {

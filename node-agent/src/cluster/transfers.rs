@@ -44,14 +44,19 @@ impl Transfers for Offers {
         if caller.kind != IdentityKind::Host {
             return Err(not_offered(&context).into());
         }
-        let ReadTransferRequest { job, file, offset } = request.into_inner();
+        let ReadTransferRequest {
+            job,
+            file,
+            offset,
+            decompresses,
+        } = request.into_inner();
         let offer = find_offer(&context, &job, &caller.name)?;
         let file = files_of(&offer).into_iter().find(|known| known.name == file);
         let source = file.ok_or_else(|| not_offered(&context))?.source;
         pause_point("agent.before_transfer_send").await;
         let content = context.storage.open_part(&source).await?;
         // Recheck the offer for each piece: it ends with the volume move, after which a VM may write to the volume.
-        let stream = pieces(&source, content, offset).map(move |piece| {
+        let stream = pieces(&source, content, offset, decompresses).map(move |piece| {
             let offered = find_offer(&context, &job, &offer.to);
             offered.and(piece).map_err(Status::from)
         });

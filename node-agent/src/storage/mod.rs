@@ -11,6 +11,7 @@ pub mod content;
 mod idle_disks;
 pub mod jobs;
 pub mod linux;
+pub(crate) mod packed_pieces;
 pub mod partial;
 pub mod parts;
 pub mod pools;

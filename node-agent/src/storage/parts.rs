@@ -4,6 +4,7 @@
 use std::io;
 use std::ops::RangeInclusive;
 use std::pin::Pin;
+use std::time::Instant;
 
 use drover_migration::zero::is_zero;
 use drover_proto::fd_passing::{SNAPSHOT_MANIFEST, SNAPSHOT_MEMORY, SNAPSHOT_STATE};
@@ -14,6 +15,7 @@ use tokio::task::{JoinHandle, spawn_blocking};
 use tokio_stream::Stream;
 
 use super::content::Content;
+use super::packed_pieces::PiecePacker;
 use super::pools::explained;
 use super::snapshots::disk_name;
 use crate::host::priority;
@@ -116,7 +118,13 @@ pub(crate) fn files_of(transfer: &Transfer) -> Vec<FileCopy> {
 pub(crate) type Pieces = Pin<Box<dyn Stream<Item = Result<TransferPiece, ApiError>> + Send>>;
 
 /// Reads the data of `part` from `offset` on. A thread reads one piece ahead, so a slow peer blocks no thread.
-pub(crate) fn pieces(part: &Part, content: Option<Box<dyn Content>>, offset: u64) -> Pieces {
+/// `compresses`: whether pieces may be compressed.
+pub(crate) fn pieces(
+    part: &Part,
+    content: Option<Box<dyn Content>>,
+    offset: u64,
+    compresses: bool,
+) -> Pieces {
     let reader = Reader {
         content,
         volume_bytes: match part {
@@ -126,6 +134,7 @@ pub(crate) fn pieces(part: &Part, content: Option<Box<dyn Content>>, offset: u64
         stored: None,
         at: offset,
         extent_end: 0,
+        packer: compresses.then(PiecePacker::default),
     };
     Box::pin(try_unfold(Some(reader.start()), step))
 }
@@ -136,12 +145,16 @@ async fn step(reading: Option<Reading>) -> Result<Option<(TransferPiece, Option<
     let Some(reading) = reading else {
         return Ok(None);
     };
+    let asked = Instant::now();
     let read = reading.await.unwrap_or_else(|error| Err(io::Error::other(error)));
-    let (piece, reader) = read.map_err(|error| {
+    let (piece, mut reader) = read.map_err(|error| {
         let message = format!("the data cannot be read: {}", explained(&error));
         ApiError::new(Code::DiskUnusable, message)
     })?;
-    let is_last = piece.offset + piece.data.len() as u64 == piece.size_bytes;
+    if let Some(packer) = &mut reader.packer {
+        packer.taken(asked);
+    }
+    let is_last = piece.offset + piece.unpacked_bytes.max(piece.data.len() as u64) == piece.size_bytes;
     Ok(Some((piece, (!is_last).then(|| reader.start()))))
 }
 
@@ -154,11 +167,20 @@ struct Reader {
     at: u64,
     /// The end of the last data extent found. Cached, because the lookup time can grow with the extent's length.
     extent_end: u64,
+    packer: Option<PiecePacker>,
 }
 
 impl Reader {
     fn start(mut self) -> Reading {
-        spawn_blocking(move || priority::as_normal(move || self.read_piece().map(|piece| (piece, self))))
+        spawn_blocking(move || priority::as_normal(move || self.next_piece().map(|piece| (piece, self))))
+    }
+
+    fn next_piece(&mut self) -> io::Result<TransferPiece> {
+        let mut piece = self.read_piece()?;
+        if let Some(packer) = &mut self.packer {
+            packer.pack(&mut piece).map_err(io::Error::other)?;
+        }
+        Ok(piece)
     }
 
     fn read_piece(&mut self) -> io::Result<TransferPiece> {
@@ -173,8 +195,8 @@ impl Reader {
         let without_data = |offset| TransferPiece {
             size_bytes,
             offset,
-            data: Vec::new(),
             allocated_bytes,
+            ..TransferPiece::default()
         };
         let Some(content) = &mut self.content else {
             return Ok(without_data(size_bytes));
@@ -195,10 +217,8 @@ impl Reader {
         };
         data.truncate((last + 1) * BLOCK_BYTES);
         Ok(TransferPiece {
-            size_bytes,
-            offset,
             data,
-            allocated_bytes,
+            ..without_data(offset)
         })
     }
 }

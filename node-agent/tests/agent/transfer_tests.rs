@@ -218,6 +218,7 @@ pub async fn a_source_serves_only_offered_files_and_only_to_the_named_host() {
             job,
             file: file.into(),
             offset: 0,
+            decompresses: false,
         };
         let answer = TransfersClient::new(link.unwrap()).read_transfer(request).await;
         assert_eq!(
@@ -249,6 +250,7 @@ pub async fn a_source_ends_a_stream_when_its_offer_is_withdrawn() {
                 job: offer.job_id(),
                 file: "volume".into(),
                 offset: 0,
+                decompresses: false,
             };
             let answer = client.read_transfer(request).await;
             if let Err(status) = &answer {
@@ -359,10 +361,10 @@ pub async fn a_copy_resumes_after_a_restart_and_fails_on_an_invalid_piece() {
         .serve_with_incoming(TcpIncoming::from(listener));
     tokio::spawn(server);
     let piece = |offset| TransferPiece {
-        allocated_bytes: 0,
         size_bytes: TIB,
         offset,
         data: vec![7; 4096],
+        ..TransferPiece::default()
     };
     let (id, agent) = (order(&world, work.clone()), world.agent().await);
     let (offset, pieces) = next_call(&mut calls).await;

@@ -22,6 +22,7 @@ use crate::context::Context;
 use crate::host::background::blocking;
 use crate::host::priority;
 use crate::storage::MayContinue;
+use crate::storage::packed_pieces::unpack;
 use crate::storage::partial::Partial;
 use crate::storage::parts::{FileCopy, PIECE_BYTES_MAX, Pieces, files_of, pieces};
 use crate::storage::volumes::not_desired;
@@ -210,7 +211,7 @@ impl Receiver<'_> {
         let source = &self.file.source;
         if self.is_local() {
             let content = self.context.storage.open_part(source).await?;
-            return Ok(pieces(source, content, self.at));
+            return Ok(pieces(source, content, self.at, false));
         }
         let addr = self.transfer.from_addr.clone();
         let endpoint = Endpoint::from_shared(format!("http://{addr}"))
@@ -225,12 +226,14 @@ impl Receiver<'_> {
             job: self.transfer.job_id(),
             file: self.file.name.clone(),
             offset: self.at,
+            decompresses: true,
         };
         let answer = TransfersClient::new(link).read_transfer(request).await;
         let stream = answer.map_err(|status| ApiError::from(&status))?.into_inner();
-        Ok(Box::pin(
-            stream.map(|piece| piece.map_err(|status| ApiError::from(&status))),
-        ))
+        Ok(Box::pin(stream.then(async |piece| match piece {
+            Ok(piece) if piece.method != 0 => blocking(move || unpack(piece)).await,
+            piece => piece.map_err(|status| ApiError::from(&status)),
+        })))
     }
 
     /// Waits for the source, unless the job is cancelled or another host stays silent.
@@ -330,10 +333,10 @@ mod tests {
         let file = files_of(&transfer).remove(0);
         let end = |size_bytes, offset, length, size| {
             let piece = TransferPiece {
-                allocated_bytes: 0,
                 size_bytes,
                 offset,
                 data: vec![1; length],
+                ..TransferPiece::default()
             };
             end_of(&piece, &file, size, 100).ok()
         };
