@@ -33,8 +33,21 @@ const BENCHMARKS: [(&str, &[&str]); 15] = [
             "--binaries",
         ],
     ),
-    ("drain", &["--json", "--runs"]),
-    ("engine", &["--json", "--runs", "--only", "--size-mib"]),
+    (
+        "drain",
+        &["--json", "--runs", "--only", "--qemu", "--baseline", "--binaries"],
+    ),
+    (
+        "engine",
+        &[
+            "--json",
+            "--runs",
+            "--only",
+            "--size-mib",
+            "--image",
+            "--link-mbit",
+        ],
+    ),
     (
         "failover",
         &[
@@ -58,6 +71,8 @@ const BENCHMARKS: [(&str, &[&str]); 15] = [
             "--peer",
             "--tail",
             "--tail-workload",
+            "--baseline",
+            "--binaries",
         ],
     ),
     (
@@ -97,11 +112,12 @@ const BENCHMARKS: [(&str, &[&str]); 15] = [
 const USAGE: &str = "\
 usage: cargo xtask bench migration|engine|storage|backup|failover|drain|maintenance|api|scale|vmm|disk|net|limits|firewall|firmware [options]
 
-  migration        one guest moved by us and by QEMU in turns, beside a plain TCP copy; and our blackout with 128 vCPUs
-                   (idle-128vcpu) and with 1 TiB (sparse-1T), beside a small guest's
+  migration        one guest moved by us and by QEMU in turns, with random pages and with the memory of Debian guests, whose
+                   images the first run makes; and our blackout with 128 vCPUs (idle-128vcpu) and with 1 TiB (sparse-1T),
+                   beside a small guest's
   engine           the migration engine's CPU time (rows plaintext, tls) beside its limits (copy, cipher), its serial stages
                    (serial), the bytes sent for a hot set (sparse-32G, sparse-128G), and the last round of a sparse guest
-                   (idle-1T, beside tls); needs no KVM
+                   (idle-1T, beside tls), and fixed compression (off, lz4, zstd, beside tls); needs no KVM
   storage          disks that move while the guest writes (rows move, move-slow, move-1T, and move-busy if it is named), moves
                    and clones of a stopped VM's disk (move-offline, clone-xfs, clone-ceph), requests on Ceph
                    (rbd-read-1, rbd-read-32, rbd-write-32), and a failover on Ceph (rbd-failover)
@@ -113,7 +129,8 @@ usage: cargo xtask bench migration|engine|storage|backup|failover|drain|maintena
                    keeper's memory (keeper-memory), and the time until a dead host's 20 VMs run elsewhere (dead-host, dead-host-2s);
                    with Ceph on the hosts and no guests: power cuts (ceph-power-cut), a maintenance run (ceph-maintenance), and
                    ten minutes of overload (ceph-overload); these need no KVM with --binaries target/chaos-bin
-  drain            a host with 10 writing guests that is emptied, beside their migrations one by one
+  drain            a host with 10 writing guests that is emptied, beside their migrations one by one (part direct); 20 guests
+                   over 1 Gbit/s, beside QEMU (limited)
   maintenance      migrations per VM, and the time per host outside migrations and reboots, in runs with --update and --rotate on
                    three hosts; migrations per VM with --rotate on 10 simulated hosts
   api              reads of the REST interface with 1,000 VMs, alone and beside 200 event streams
@@ -138,10 +155,12 @@ usage: cargo xtask bench migration|engine|storage|backup|failover|drain|maintena
   --pairs N        migration: moves of each side a workload; by default 5, or 3 for slow workloads;
                    backup: guests with tracking and without, 5 by default
   --pictures DIR   migration: draws a picture a workload and the chart ratios.svg into this folder
-  --qemu PROGRAM   migration, storage, disk, net: the QEMU to compare with; by default 10 or newer, on Debian 12 from backports
-  --binaries DIR   storage, backup, failover, maintenance, disk, net, limits, firewall, scale: measures the daemons and ctl in
-                   this folder, instead of a release build
+  --qemu PROGRAM   migration, drain, storage, disk, net: the QEMU to compare with; by default 10 or newer, on Debian 12 from
+                   backports
+  --binaries DIR   migration, drain, storage, backup, failover, maintenance, disk, net, limits, firewall, scale: measures the
+                   daemons and ctl in this folder, instead of a release build
   --baseline DIR   failover: the daemons and ctl of the side without witnesses; by default the measured ones;
+                   migration, drain: adds a side with the daemons and ctl there;
                    maintenance: adds a run with --exec by the daemons and ctl there;
                    vmm: compares a default VM's start, memory and blackout with the drover-vmm there, instead of QEMU
   --peer NAME      migration: QEMU's configuration, such as multifd; by default the fastest for each workload; none: only Drover;
@@ -152,6 +171,8 @@ usage: cargo xtask bench migration|engine|storage|backup|failover|drain|maintena
   --tail-workload NAME
                    migration: the workload of --tail, hot-64M by default
   --size-mib N     backup: the size of the disk, 8192 by default; disk: 2048; engine: the used memory, 1024
+  --image FILE     engine: the guest's memory instead of random pages, such as an image of bench migration
+  --link-mbit N    engine: limits the link to this many Mbit/s; needs root
   --folder DIR     disk: a folder on the storage to measure, /var/tmp by default
   --increments N   backup: increments before the last restore, 100 by default
   --vms N          backup: VMs in the listed store, 500 by default
@@ -194,7 +215,8 @@ pub fn run(words: &[&str]) -> Outcome<()> {
         return Err(problem);
     }
     prepare(match words[0] {
-        "firmware" => Need::AllTests,
+        // Both make disks with mmdebstrap.
+        "firmware" | "migration" => Need::AllTests,
         "backup" if has_vm => Need::BackupPeers,
         "backup" => Need::Building,
         _ => Need::Tests,
@@ -256,8 +278,13 @@ fn needs_vm(benchmark: &str, options: &[(&str, &str)]) -> bool {
 
 /// Whether a recent QEMU must be found for a benchmark with these options.
 fn needs_qemu(benchmark: &str, options: &[(&str, &str)]) -> bool {
-    let needs_none = |option: &(&str, &str)| matches!(option, ("--qemu", _) | ("--peer" | "--only", "none"));
-    ["migration", "storage", "disk", "net"].contains(&benchmark) && !options.iter().any(needs_none)
+    let needs_none = |option: &(&str, &str)| {
+        matches!(
+            option,
+            ("--qemu", _) | ("--peer" | "--only", "none") | ("--only", "direct")
+        )
+    };
+    ["migration", "drain", "storage", "disk", "net"].contains(&benchmark) && !options.iter().any(needs_none)
 }
 
 /// Finds a mistyped word before minutes of building. Returns the options with their values.

@@ -45,7 +45,8 @@ pub struct Configuration {
     capabilities: &'static [&'static str],
     /// The value of `multifd-compression`.
     compression: &'static str,
-    has_short_downtime: bool,
+    /// The side that its runs count for.
+    pub side: Side,
 }
 
 /// All configurations in the order of their trials. The first one always converges, so it gives the others their time limit.
@@ -62,30 +63,27 @@ pub const ALL: [Configuration; 7] = [
     Configuration::new("xbzrle", &[XBZRLE]),
 ];
 
+/// QEMU without any capability. It lacks only the default's bandwidth limit.
+pub const DEFAULT: Configuration = Configuration {
+    side: Side::QemuDefault,
+    ..Configuration::new("plain", &[])
+};
+
 impl Configuration {
     const fn new(name: &'static str, capabilities: &'static [&'static str]) -> Self {
         Self {
             name,
             capabilities,
             compression: "none",
-            has_short_downtime: false,
+            side: Side::Qemu,
         }
     }
 
     /// The same with [`SHORT_DOWNTIME_MS`], and with auto-converge, without which a busy guest might never meet that limit.
     pub fn with_short_downtime(self) -> Self {
         Self {
-            has_short_downtime: true,
+            side: Side::QemuShort,
             ..self
-        }
-    }
-
-    /// The side that its runs count for.
-    pub fn side(&self) -> Side {
-        if self.has_short_downtime {
-            Side::QemuShort
-        } else {
-            Side::Qemu
         }
     }
 
@@ -95,13 +93,14 @@ impl Configuration {
     }
 
     fn has(&self, capability: &str) -> bool {
-        self.capabilities.contains(&capability) || (self.has_short_downtime && capability == AUTO_CONVERGE)
+        self.capabilities.contains(&capability)
+            || (self.side == Side::QemuShort && capability == AUTO_CONVERGE)
     }
 
     /// Why this QEMU cannot use the configuration for the workload, if it cannot.
     pub fn unavailable(&self, workload: &Workload, version: Version) -> Option<String> {
         match self.has(ZERO_COPY) {
-            true if !workload.plaintext => Some("not available with TLS".to_owned()),
+            true if !workload.is_peer_plaintext() => Some("not available with TLS".to_owned()),
             true if version < ZERO_COPY_SINCE => Some(format!("needs QEMU {ZERO_COPY_SINCE}")),
             _ => None,
         }
@@ -110,8 +109,8 @@ impl Configuration {
     /// Why a trial would only repeat that of another configuration, if it would.
     pub fn redundant(&self, workload: &Workload) -> Option<String> {
         let for_rewritten_pages = self.has(AUTO_CONVERGE) || self.has(XBZRLE);
-        (for_rewritten_pages && workload.activity == Activity::Idle)
-            .then(|| "no effect on a guest that does not write".to_owned())
+        (for_rewritten_pages && (workload.activity == Activity::Idle || workload.image.is_some()))
+            .then(|| "no effect on a guest that writes little".to_owned())
     }
 
     /// The arguments of `migrate-set-capabilities` that switch its capabilities on or off.
@@ -128,7 +127,7 @@ impl Configuration {
             "downtime-limit": DOWNTIME_MS,
             "multifd-compression": self.compression,
         });
-        if self.has_short_downtime {
+        if self.side == Side::QemuShort {
             parameters["downtime-limit"] = json!(SHORT_DOWNTIME_MS);
         }
         if self.has(MULTIFD) {
@@ -194,7 +193,7 @@ mod tests {
         for (configuration, side, limit_ms) in [(usual, Side::Qemu, 100), (short, Side::QemuShort, 15)] {
             let parameters = configuration.parameters(&workload::ALL[0], NEW, 2);
             assert_eq!(parameters["downtime-limit"], limit_ms);
-            assert_eq!(configuration.side(), side);
+            assert_eq!(configuration.side, side);
         }
         let throttled = Configuration::named("multifd-auto-converge").unwrap();
         assert_eq!(short.capabilities(true), throttled.capabilities(true));

@@ -1,16 +1,18 @@
 //! Interleaves the runs of a workload: a plain copy, a guest of ours moved there and back, a guest of QEMU moved there and back, and again. The two
-//! guests change their order from turn to turn, so that neither always runs after the other. A guest of QEMU with the short
-//! downtime limit ends each turn.
+//! guests change their order from turn to turn, so that neither always runs after the other. The baseline's guest comes
+//! between them. A guest of QEMU with the short downtime limit ends each turn, or with a memory image one with QEMU's default.
 //!
 //! A failed run is kept with its reason, and its guest is deleted; the next turn begins with a new one. An error of the
 //! harness itself ends the benchmark.
+
+use std::path::Path;
 
 use anyhow::{Context, Result};
 use drover_chaos_cluster::Cluster;
 use drover_chaos_cluster::cluster::CONTROLLERS;
 use drover_chaos_cluster::network::Delayed;
 
-use crate::configuration::Configuration;
+use crate::configuration::{self, Configuration};
 use crate::forecast::History;
 use crate::qemu::Launcher;
 use crate::result::{Run, Side};
@@ -58,6 +60,10 @@ impl Drop for Shaped<'_> {
 pub struct Race<'a> {
     /// Our side, and the hosts of both.
     pub cluster: &'a Cluster,
+    /// The folder of our programs.
+    pub binaries: &'a Path,
+    /// The cluster of `--baseline`, and the folder of its programs.
+    pub baseline: Option<(&'a Cluster, &'a Path)>,
     /// `None`: only our side runs.
     pub qemu: Option<Launcher<'a>>,
     /// Our earlier migrations.
@@ -83,17 +89,18 @@ impl Race<'_> {
         let (mut runs, mut reference_runs) = (Vec::new(), Vec::new());
         let all: Vec<usize> = (1..=pairs).collect();
         for (number, turn) in all.chunks(workload.moves).enumerate() {
-            if !workload.upgrade && workload.reference.is_none() {
+            if !workload.upgrade && workload.reference.is_none() && workload.image.is_none() {
                 for (&pair, (from, to)) in turn.iter().zip(directions()) {
                     let copied = copy::measure(self.cluster, workload, from, to, pair);
                     keep(&mut runs, workload, copied.context("the plain copy")?);
                 }
             }
-            let mut order = [Side::Ours, Side::Qemu];
-            order.rotate_left(number % 2);
+            let mut order = [Side::Ours, Side::Baseline, Side::Qemu];
+            order.swap(0, number % 2 * 2);
             for side in order {
                 match (side, launcher.zip(configuration), workload.reference) {
                     (Side::Ours, ..) => self.our_turn(workload, turn, pairs, &mut runs)?,
+                    (Side::Baseline, ..) => self.baselines_turn(workload, turn, &mut runs)?,
                     (_, Some((launcher, configuration)), _) => {
                         qemus_turn(launcher, configuration, workload, turn, &mut runs)?;
                     }
@@ -103,16 +110,13 @@ impl Race<'_> {
                     (_, None, None) => {}
                 }
             }
-            if let Some((launcher, configuration)) = launcher.zip(configuration)
-                && tries_short_downtime(workload, &runs)
-            {
-                qemus_turn(
-                    launcher,
-                    configuration.with_short_downtime(),
-                    workload,
-                    turn,
-                    &mut runs,
-                )?;
+            let last = match workload.image {
+                Some(_) => Some(configuration::DEFAULT),
+                None => (configuration.filter(|_| tries_short_downtime(workload, &runs)))
+                    .map(Configuration::with_short_downtime),
+            };
+            if let Some((launcher, configuration)) = launcher.zip(last) {
+                qemus_turn(launcher, configuration, workload, turn, &mut runs)?;
             }
         }
         let summary = Summary {
@@ -123,6 +127,32 @@ impl Race<'_> {
             .reference
             .map(|reference| Summary::new(reference, pairs, reference_runs));
         Ok((summary, reference))
+    }
+
+    fn baselines_turn(&self, workload: &Workload, turn: &[usize], runs: &mut Vec<Run>) -> Result<()> {
+        let Some((cluster, binaries)) = self.baseline else {
+            return Ok(());
+        };
+        let _shaped = Shaped::new(cluster, workload.link)?;
+        let name = format!("{}-{}", workload.name.to_lowercase(), turn[0]);
+        let mut vm = ours::Vm::boot(cluster, *workload, &name, HOSTS[0])
+            .context("the baseline's guest does not come up")?;
+        for &pair in turn {
+            let run = vm
+                .measure_move(pair, binaries)
+                .context("the baseline's migration")?;
+            let (side, forecast) = (Side::Baseline, None);
+            keep(
+                runs,
+                workload,
+                Run {
+                    side,
+                    forecast,
+                    ..run
+                },
+            );
+        }
+        vm.end().context("ending the baseline's guest")
     }
 
     fn our_turn(
@@ -158,7 +188,7 @@ impl Race<'_> {
         pair: usize,
         last: bool,
     ) -> Result<Run> {
-        let mut run = vm.measure_move(pair)?;
+        let mut run = vm.measure_move(pair, self.binaries)?;
         if let Some(forecast) = &mut run.forecast {
             forecast.counted = self.history.note(workload.link);
         }
@@ -202,7 +232,7 @@ fn qemus_turn(
         match moved {
             Ok(run) => keep(runs, workload, run),
             Err(error) => {
-                keep(runs, workload, Run::failed(pair, configuration.side(), &error));
+                keep(runs, workload, Run::failed(pair, configuration.side, &error));
                 break;
             }
         }

@@ -35,6 +35,7 @@ mod firmware;
 mod forecast;
 mod guest;
 mod host;
+mod images;
 mod interleave;
 mod interrupt;
 mod limits;
@@ -120,7 +121,7 @@ enum Benchmark {
     Storage(storage::Arguments),
     /// Backups and restores beside restic and QEMU, and the cost of changed-block tracking
     Backup(backup::Arguments),
-    /// A host with 10 VMs that is emptied
+    /// Hosts that are emptied, also over a limited link and beside QEMU
     Drain(drain::Arguments),
     /// The migrations and the overhead of a maintenance run that reboots every host
     Maintenance(maintenance::Arguments),

@@ -4,7 +4,7 @@ use std::fs;
 use std::path::PathBuf;
 
 use anyhow::{Context, Result, bail, ensure};
-use drover_chaos_cluster::{Cluster, Settings};
+use drover_chaos_cluster::{Cluster, Settings, Setup};
 
 use crate::configuration::{self, Configuration};
 use crate::forecast::History;
@@ -17,7 +17,7 @@ use crate::report::{Report, Skipped};
 use crate::result::Side;
 use crate::trials::Selection;
 use crate::workload::{self, Workload};
-use crate::{DOWNTIME_MS, HOSTS, chart, interrupt, picture, table, tail};
+use crate::{DOWNTIME_MS, HOSTS, chart, images, interrupt, picture, table, tail};
 
 /// What makes the programs that are measured.
 const MADE_BY: &str = "cargo xtask bench migration";
@@ -44,6 +44,9 @@ pub struct Arguments {
     /// `WORKLOAD=NAME,…` only the other workloads have trials
     #[arg(long, value_name = "NAME", default_value = "best", value_parser = PeerChoice::parse)]
     peer: PeerChoice,
+    /// Also migrates each guest with these programs, such as those of a release
+    #[arg(long, value_name = "DIR", value_parser = |text: &str| std::path::absolute(text))]
+    baseline: Option<PathBuf>,
     /// After the workloads, migrates one guest N times without waiting and reports the percentiles of the blackout
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u16).range(1..))]
     tail: Option<u16>,
@@ -157,9 +160,8 @@ pub fn settings() -> Settings {
 }
 
 /// A cluster whose hosts accept all guests, even those that are larger than this machine.
-fn start_cluster(arguments: &Arguments, workloads: &[Workload]) -> Result<Cluster> {
-    let setup = arguments.cluster.setup(settings());
-    let mut cluster = Cluster::start(&setup)?;
+fn start_cluster(arguments: &Arguments, setup: &Setup, workloads: &[Workload]) -> Result<Cluster> {
+    let mut cluster = Cluster::start(setup)?;
     let sizes = workloads.iter().map(|workload| workload.memory_mib);
     let needed_mib = GUESTS_PER_HOST * sizes.fold(arguments.tail_workload.memory_mib, u64::max);
     let counts = workloads.iter().map(|workload| workload.vcpus);
@@ -185,7 +187,14 @@ fn run(arguments: &Arguments, peer: Option<&Peer>, workloads: &[Workload]) -> Re
         },
         ..Report::default()
     };
-    let cluster = start_cluster(arguments, workloads)?;
+    for image in workloads.iter().filter_map(|workload| workload.image) {
+        images::get(image)?;
+    }
+    let cluster = start_cluster(arguments, &arguments.cluster.setup(settings()), workloads)?;
+    let baseline = (arguments.baseline.as_ref())
+        .map(|binaries| arguments.cluster.setup_of_baseline(settings(), binaries))
+        .map(|setup| start_cluster(arguments, &setup, workloads))
+        .transpose()?;
     let began = CpuTimes::now();
     let write_figures = |report: &mut Report| {
         report.stolen_percent = CpuTimes::now().stolen_percent_since(began);
@@ -193,6 +202,8 @@ fn run(arguments: &Arguments, peer: Option<&Peer>, workloads: &[Workload]) -> Re
     };
     let mut race = Race {
         cluster: &cluster,
+        binaries: &arguments.cluster.binaries,
+        baseline: baseline.as_ref().zip(arguments.baseline.as_deref()),
         qemu: peer.map(|peer| Launcher {
             cluster: &cluster,
             peer,

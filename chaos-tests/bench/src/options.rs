@@ -1,6 +1,6 @@
 //! The options that the benchmarks of a whole cluster share.
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result, bail};
 use drover_chaos_cluster::cluster::HOSTS;
@@ -53,6 +53,16 @@ impl ClusterOptions {
             sandbox: None,
             as_root: false,
             raises_priority: true,
+        }
+    }
+
+    /// Like [`Self::setup`], for the programs of a release in the folder `baseline`.
+    pub fn setup_of_baseline(&self, settings: Settings, baseline: &Path) -> Setup {
+        Setup {
+            binaries: baseline.to_owned(),
+            // Released agents would pass a raised priority on to their guests.
+            raises_priority: false,
+            ..self.setup(settings)
         }
     }
 

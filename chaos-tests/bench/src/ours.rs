@@ -1,13 +1,16 @@
 //! Our side: a VM made through the API, moved through the API, judged by the receipt, and watched at its VMMs' sockets.
 
+use std::fs::{self, File};
 use std::path::{Path, PathBuf};
+use std::process::Stdio;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, anyhow, bail, ensure};
 use drover_chaos_cluster::client::probe_spec;
 use drover_chaos_cluster::cluster::host_name;
 use drover_chaos_cluster::process::find;
-use drover_chaos_cluster::{Client, Cluster};
+use drover_chaos_cluster::{Client, Cluster, await_some};
+use drover_proto::Code;
 use drover_proto::v1::{Migration, MigrationOptions, MigrationPhase, Receipt, VmDisk, VmState};
 use nix::unistd::Pid;
 
@@ -20,7 +23,7 @@ use crate::prefault;
 use crate::result::{Cancelled, Measures, Run, Side, millis};
 use crate::watch::{self, Watch};
 use crate::workload::Workload;
-use crate::{BOOT_TIMEOUT, DISK_BYTES, MOVE_TIMEOUT, POLL_INTERVAL, SWEEP_S, other_host};
+use crate::{BOOT_TIMEOUT, DISK_BYTES, MOVE_TIMEOUT, POLL_INTERVAL, SWEEP_S, images, other_host};
 
 /// How long one read of the console waits.
 const WAIT_MS: u32 = 500;
@@ -31,8 +34,8 @@ const ABORT_CHECK_INTERVAL: Duration = Duration::from_millis(500);
 /// The bandwidth of a migration that will be cancelled, MiB/s: so low that the cancel comes during the first round.
 const CANCELLED_MIB_S: u64 = 32;
 
-/// Between two checks whether a cancelled migration's target has ended.
-const CANCEL_POLL_INTERVAL: Duration = Duration::from_millis(1);
+/// Between two checks whether a process has ended.
+const EXIT_POLL_INTERVAL: Duration = Duration::from_millis(1);
 
 /// The throttle limit where the workload allows throttling, percent of a vCPU's time.
 const THROTTLE_PERCENT: u32 = 99;
@@ -52,7 +55,8 @@ pub struct Vm<'a> {
 /// A migration that was requested.
 struct Started {
     id: String,
-    watch: Watch,
+    /// `None`: `ctl` has followed it.
+    watch: Option<Watch>,
     deadline: Instant,
 }
 
@@ -107,16 +111,43 @@ impl<'a> Vm<'a> {
         at: usize,
         disks: Vec<VmDisk>,
     ) -> Result<Self> {
+        Self::create(cluster, workload, name, Some(at), disks)
+    }
+
+    /// Like [`Self::boot`], for a guest without a disk while only the first host takes VMs.
+    pub fn boot_unpinned(cluster: &'a Cluster, workload: Workload, name: &str) -> Result<Self> {
+        Self::create(cluster, workload, name, None, Vec::new())
+    }
+
+    fn create(
+        cluster: &'a Cluster,
+        workload: Workload,
+        name: &str,
+        at: Option<usize>,
+        disks: Vec<VmDisk>,
+    ) -> Result<Self> {
         let mut spec = probe_spec(
             name,
-            &host_name(at),
+            &at.map(host_name).unwrap_or_default(),
             workload.memory_mib,
             workload.started_vcpus(),
             workload.parameters,
         );
         spec.vcpus = workload.vcpus;
         spec.disks = disks;
-        cluster.client.create_vm(&spec, true).map_err(to_error)?;
+        if let Some(image) = workload.image {
+            if !cluster.images().join(image).exists() {
+                cluster.add_image(image, &fs::read(images::get(image)?)?);
+            }
+            image.clone_into(&mut spec.initrd);
+        }
+        let created = await_some("the host to report the images", || {
+            match cluster.client.create_vm(&spec, true) {
+                Err(fault) if fault.code == Code::ImageNotFound => Err(fault.to_string()),
+                created => Ok(created),
+            }
+        });
+        created.map_err(to_error)?;
         let console = Console {
             client: &cluster.client,
             vm: name.to_owned(),
@@ -126,7 +157,7 @@ impl<'a> Vm<'a> {
             cluster,
             workload,
             name: name.to_owned(),
-            at,
+            at: at.unwrap_or(0),
             log: GuestLog::default(),
             console,
             moved_t_s: 0,
@@ -186,8 +217,8 @@ impl<'a> Vm<'a> {
         }
     }
 
-    /// Asks for a forecast, moves the VM to the other host, and measures.
-    pub fn measure_move(&mut self, pair: usize) -> Result<Run> {
+    /// Asks for a forecast, moves the VM to the other host, and measures. `binaries`: the folder of `ctl`.
+    pub fn measure_move(&mut self, pair: usize, binaries: &Path) -> Result<Run> {
         let (from, to) = (self.at, self.destination());
         let (source, epoch) = self.running()?;
         let known = find("drover-vmm", &source);
@@ -210,11 +241,17 @@ impl<'a> Vm<'a> {
             .vm_dir(to, &self.name)
             .join(format!("e{}-", epoch + 1));
         let meter = Meter::start(&known, move || find("drover-vmm", &prefix));
-        let started = self.request(source, epoch)?;
-        let total = self.await_run(&started)?;
+        let (started, total) = match self.workload.image {
+            Some(_) => self.run_ctl(binaries)?,
+            None => {
+                let started = self.request(source, epoch)?;
+                let total = self.await_run(&started)?;
+                (started, total)
+            }
+        };
         let usage = meter.stop()?;
         let receipt = self.await_receipt(&started)?;
-        let samples = started.watch.stop()?;
+        let samples = started.watch.map(Watch::stop).transpose()?.unwrap_or_default();
         let wire_bytes = self.cluster.bytes_sent_by_host(from)? - wire_before;
         let impact = self.log.await_impact(&mut self.console, &self.workload, before)?;
         Ok(Run {
@@ -245,7 +282,7 @@ impl<'a> Vm<'a> {
         let started = self.request(source, epoch)?;
         let total = self.await_run(&started)?;
         let receipt = self.await_receipt(&started)?;
-        started.watch.stop()?;
+        started.watch.map(Watch::stop).transpose()?;
         Ok((total, receipt))
     }
 
@@ -265,19 +302,43 @@ impl<'a> Vm<'a> {
             .join(format!("e{}-{id}", epoch + 1));
         Ok(Started {
             id,
-            watch: Watch::start(begun, source, target)?,
+            watch: Some(Watch::start(begun, source, target)?),
             deadline: begun + self.workload.scaled(MOVE_TIMEOUT),
         })
     }
 
+    /// Runs `ctl migrate` to its end, and returns the migration and the command's time.
+    fn run_ctl(&self, binaries: &Path) -> Result<(Started, Duration)> {
+        let mut command = self.cluster.ctl_in(binaries);
+        command.args(["migrate", &self.name, &host_name(self.destination())]);
+        let errors = self.cluster.scratch().join("ctl.log");
+        command.stdout(Stdio::null()).stderr(File::create(&errors)?);
+        let begun = Instant::now();
+        let mut ctl = self.cluster.start_at_hub(command)?;
+        while ctl.ended().is_none() && begun.elapsed() < MOVE_TIMEOUT {
+            std::thread::sleep(EXIT_POLL_INTERVAL);
+        }
+        let total = begun.elapsed();
+        let id = self
+            .cluster
+            .client
+            .vm(&self.name)
+            .map_err(to_error)?
+            .last_migration;
+        ensure!(!id.is_empty(), "ctl has failed: {}", fs::read_to_string(errors)?);
+        let (watch, deadline) = (None, Instant::now());
+        Ok((Started { id, watch, deadline }, total))
+    }
+
     /// Waits until the target's vCPUs run, and returns the total time.
     fn await_run(&self, started: &Started) -> Result<Duration> {
+        let vmms = started.watch.as_ref().context("the migration is not watched")?;
         loop {
-            if let Some(total) = started.watch.await_run(ABORT_CHECK_INTERVAL) {
+            if let Some(total) = vmms.await_run(ABORT_CHECK_INTERVAL) {
                 return Ok(total);
             }
             if self.poll(started)?.is_some() {
-                let total = started.watch.await_run(watch::ANSWER_TIMEOUT);
+                let total = vmms.await_run(watch::ANSWER_TIMEOUT);
                 return total.context("the target's vCPUs were not seen running");
             }
         }
@@ -371,7 +432,7 @@ impl<'a> Vm<'a> {
                 "the target of {} lives on",
                 planned.id
             );
-            std::thread::sleep(CANCEL_POLL_INTERVAL);
+            std::thread::sleep(EXIT_POLL_INTERVAL);
         }
         let target_ms = millis(asked.elapsed());
         let free = free.join().map_err(|_| anyhow!("the watch panicked"))??;

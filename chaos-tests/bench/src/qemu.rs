@@ -12,6 +12,7 @@ use std::os::unix::fs::OpenOptionsExt;
 use std::os::unix::net::UnixListener;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
+use std::sync::atomic::{AtomicU16, Ordering};
 use std::sync::mpsc::channel;
 use std::time::{Duration, Instant};
 
@@ -30,7 +31,9 @@ use crate::peer::Peer;
 use crate::qmp::Qmp;
 use crate::result::{Measures, Run, Sample, millis};
 use crate::workload::Workload;
-use crate::{BOOT_TIMEOUT, DISK_BYTES, HOSTS, MOVE_TIMEOUT, POLL_INTERVAL, interrupt, other_host, prefault};
+use crate::{
+    BOOT_TIMEOUT, DISK_BYTES, HOSTS, MOVE_TIMEOUT, POLL_INTERVAL, images, interrupt, other_host, prefault,
+};
 
 /// The program, from the distribution.
 pub const PROGRAM: &str = "qemu-system-x86_64";
@@ -57,6 +60,8 @@ ssbzSibBsu/6iGtCOGEoXJf//////////wIBAg==
 
 /// The first port in a host's namespace that an incoming QEMU takes; no other process uses ports there.
 const FIRST_PORT: u16 = 7500;
+/// The port of the next migration. Several may run at a time.
+static NEXT_PORT: AtomicU16 = AtomicU16::new(FIRST_PORT + 1);
 
 /// Between two polls of the migration's progress. Each takes QEMU's global lock.
 const PROGRESS_INTERVAL: Duration = Duration::from_millis(50);
@@ -124,6 +129,7 @@ struct Machine<'a> {
     launcher: Launcher<'a>,
     workload: Workload,
     disk: Option<NamedTempFile>,
+    initrd: Option<PathBuf>,
     /// Options of `-drive` for a disk that is not the workload's.
     drive: Option<String>,
     /// Holds the sockets, logs and certificates.
@@ -165,6 +171,7 @@ impl<'a> Vm<'a> {
             launcher,
             workload,
             disk: workload.disk.then(|| disk(cluster)).transpose()?,
+            initrd: workload.image.map(images::get).transpose()?,
             drive,
             folder: TempDir::new_in(cluster.scratch()).context("making a folder for QEMU")?,
         };
@@ -225,8 +232,16 @@ impl<'a> Vm<'a> {
             writes: Some(impact.into()),
             rounds: status["ram"]["dirty-sync-count"].as_u64(),
             samples: moved.samples,
-            ..Run::new(pair, configuration.side())
+            ..Run::new(pair, configuration.side)
         })
+    }
+
+    /// Moves it to the other host without waiting before or after.
+    pub fn move_at_once(&mut self, configuration: Configuration) -> Result<()> {
+        self.machine
+            .configure(&mut self.process, configuration, "client")?;
+        self.process = self.migrate(configuration, MOVE_TIMEOUT)?.target;
+        Ok(())
     }
 
     /// Migrates to a target that is ended at once, and returns the total time. [`Self::resume_after_trial`] must follow.
@@ -256,7 +271,8 @@ impl<'a> Vm<'a> {
     fn migrate(&mut self, configuration: Configuration, limit: Duration) -> Result<Moved> {
         self.targets += 1;
         let to = other_host(self.process.at);
-        let address = json!({"uri": format!("tcp:{}:{}", host_ip(to), FIRST_PORT + self.targets)});
+        let port = NEXT_PORT.fetch_add(1, Ordering::Relaxed);
+        let address = json!({"uri": format!("tcp:{}:{port}", host_ip(to))});
         let (report_pid, pids) = channel();
         let meter = Meter::start(&[self.process.daemon.pid()], move || pids.try_iter().collect());
         let begun = Instant::now();
@@ -381,7 +397,7 @@ impl Machine<'_> {
     ) -> Result<()> {
         let processors = std::thread::available_parallelism().map_or(1, usize::from);
         let mut parameters = configuration.parameters(&self.workload, self.launcher.peer.version, processors);
-        if !self.workload.plaintext {
+        if !self.workload.is_peer_plaintext() {
             self.add_credentials(process, endpoint)?;
             parameters["tls-creds"] = json!(endpoint);
             parameters["tls-hostname"] = json!(host_dns(&host_name(other_host(process.at))));
@@ -439,6 +455,9 @@ impl Machine<'_> {
             "-append",
             &format!("cpus={} {}", workload.vcpus, workload.parameters),
         ]);
+        if let Some(initrd) = &self.initrd {
+            command.arg("-initrd").arg(initrd);
+        }
         if let Some(disk) = &self.disk {
             let (file, cache) = (disk.path().display(), cache_mode(disk.path()));
             command.args([

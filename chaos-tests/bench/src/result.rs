@@ -25,6 +25,11 @@ pub enum Side {
     /// QEMU with a downtime limit of [`crate::configuration::SHORT_DOWNTIME_MS`].
     #[serde(rename = "qemu_short")]
     QemuShort,
+    /// QEMU in [`crate::configuration::DEFAULT`].
+    #[serde(rename = "qemu_default")]
+    QemuDefault,
+    /// The Drover of `--baseline`.
+    Baseline,
     /// Neither: a plain copy over the same link.
     Copy,
 }

@@ -106,7 +106,7 @@ impl Summary {
         let middle = match side {
             Side::Ours => self.ours,
             Side::Qemu => self.qemu,
-            Side::QemuShort | Side::Copy => None,
+            _ => None,
         }?;
         let distance = |run: &Run| {
             run.measures.map_or(f64::INFINITY, |measures| {

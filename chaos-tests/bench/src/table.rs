@@ -120,6 +120,8 @@ fn side_name(side: Side) -> String {
         Side::Ours => "ours".to_owned(),
         Side::Qemu => "QEMU".to_owned(),
         Side::QemuShort => format!("QEMU, {SHORT_DOWNTIME_MS} ms"),
+        Side::QemuDefault => "QEMU, default".to_owned(),
+        Side::Baseline => "baseline".to_owned(),
         Side::Copy => "copy".to_owned(),
     }
 }
@@ -135,10 +137,20 @@ fn spreads(report: &Report) -> String {
         "guest saw ms",
         "gap ratio",
         "blackout ms",
+        "blackout ratio",
+        "work lost ms",
+        "wire MiB",
         "MiB/s",
     ]);
     for summary in &report.workloads {
-        let sides = [Side::Ours, Side::Qemu, Side::QemuShort, Side::Copy];
+        let sides = [
+            Side::Ours,
+            Side::Baseline,
+            Side::Qemu,
+            Side::QemuDefault,
+            Side::QemuShort,
+            Side::Copy,
+        ];
         table.add_rows(sides.into_iter().filter_map(|side| spread_row(summary, side)));
     }
     format!("{table}\n\nEach cell: median (lowest to highest). A ratio is our figure divided by that side's.")
@@ -168,11 +180,15 @@ fn spread_row(summary: &Summary, side: Side) -> Option<Vec<String>> {
         cell(|run| Some(run.measures?.guest_gap_ms), 0),
         ratio(|measures| Some(measures.guest_gap_ms)),
         cell(|run| Some(run.measures?.blackout_ms), 0),
+        ratio(|measures| Some(measures.blackout_ms)),
+        cell(|run| run.measures?.work_lost_ms, 0),
+        cell(|run| Some(run.wire_bytes? as f64 / 1_048_576.0), 0),
         cell(|run| run.mib_per_s.or(run.throughput()), 0),
     ])
 }
 
-fn spread(values: &[f64], digits: usize) -> String {
+/// The median, the lowest and the highest of `values`.
+pub fn spread(values: &[f64], digits: usize) -> String {
     let Some(middle) = median(values.iter().copied()) else {
         return "–".to_owned();
     };

@@ -4,6 +4,8 @@ use std::time::Duration;
 
 use anyhow::{Context, Result};
 
+use crate::images;
+
 /// Time limits are multiplied by the number of these that a guest has populated, MiB.
 const MIB_PER_TIME_LIMIT: u64 = 2048;
 
@@ -48,6 +50,9 @@ pub struct Workload {
     pub vcpus: u32,
     /// The probe's parameters.
     pub parameters: &'static str,
+    /// The memory image that the probe holds instead of random pages. QEMU then does not encrypt, and our total time is
+    /// that of `ctl migrate`.
+    pub image: Option<&'static str>,
     /// The write rate that `parameters` sets.
     pub activity: Activity,
     /// What the guest has written to of its memory: what a plain copy has to carry.
@@ -91,6 +96,11 @@ impl Workload {
         }
     }
 
+    /// Whether QEMU sends pages unencrypted.
+    pub fn is_peer_plaintext(&self) -> bool {
+        self.plaintext || self.image.is_some()
+    }
+
     /// Whether the guest's lost work is measured.
     pub fn measures_work(&self) -> bool {
         self.activity == Activity::FlatOut && !self.upgrade
@@ -130,6 +140,7 @@ pub const PLAIN: Workload = Workload {
     memory_mib: 1024,
     vcpus: 1,
     parameters: "",
+    image: None,
     activity: Activity::FlatOut,
     populated_mib: 512,
     link: Link::Direct,
@@ -213,19 +224,44 @@ pub const DISTANT: Workload = Workload {
     ..PLAIN
 };
 
+const CACHE: Workload = Workload {
+    name: "cache",
+    about: "Debian with a full page cache, 500 pages a second written",
+    parameters: "content=initrd hot=64M rate=500 pattern=zipf",
+    image: Some("cache"),
+    activity: Activity::Paced,
+    // A VMM needs the memory for its initrd twice while it starts.
+    memory_mib: 2 * images::MEMORY_MIB + 256,
+    populated_mib: images::MEMORY_MIB,
+    pairs: 3,
+    ..IDLE
+};
+
+const DATABASE: Workload = Workload {
+    name: "database",
+    about: "Debian with PostgreSQL, 5,000 pages a second written",
+    parameters: "content=initrd hot=64M rate=5000 pattern=zipf",
+    image: Some("database"),
+    ..CACHE
+};
+
+/// `workload` under another name over links of this many Mbit/s.
+const fn limited(name: &'static str, mbit_s: u32, workload: Workload) -> Workload {
+    Workload {
+        name,
+        link: Link::Limited(mbit_s),
+        sweep: false,
+        ..workload
+    }
+}
+
 /// All of them, in the order in which they are run.
-pub const ALL: [Workload; 21] = [
+pub const ALL: [Workload; 25] = [
     IDLE,
     Workload {
         name: "idle-plaintext",
         about: "idle, unencrypted on both sides",
         plaintext: true,
-        ..IDLE
-    },
-    Workload {
-        name: "idle-tls",
-        about: "the same as idle",
-        by_default: false,
         ..IDLE
     },
     Workload {
@@ -250,12 +286,6 @@ pub const ALL: [Workload; 21] = [
         about: "hot-64M, unencrypted on both sides",
         parameters: "own=512M hot=64M rate=max",
         plaintext: true,
-        ..PLAIN
-    },
-    Workload {
-        name: "hot-256M",
-        about: "512 MiB of random pages, 256 MiB of them written flat out",
-        parameters: "own=512M hot=256M rate=max",
         ..PLAIN
     },
     Workload {
@@ -286,12 +316,23 @@ pub const ALL: [Workload; 21] = [
         ..PLAIN
     },
     Workload {
-        name: "2vcpu",
-        about: "hot-64M with two processors that write flat out",
-        vcpus: 2,
-        parameters: "own=512M hot=64M rate=max",
-        ..PLAIN
+        about: "Debian after its boot, 100 pages a second written",
+        parameters: "content=initrd hot=16M rate=100 pattern=zipf",
+        image: Some("idle"),
+        ..limited("booted-1g", 1000, CACHE)
     },
+    limited("cache-1g", 1000, CACHE),
+    limited("database-1g", 1000, DATABASE),
+    Workload {
+        about: "Debian with a full page cache, 1 MiB written flat out",
+        parameters: "content=initrd hot=1M rate=max",
+        activity: Activity::FlatOut,
+        ..limited("busy-1g", 1000, CACHE)
+    },
+    limited("cache-2500m", 2500, CACHE),
+    limited("database-2500m", 2500, DATABASE),
+    CACHE,
+    DATABASE,
     Workload {
         name: "disk",
         about: "hot-64M that also writes its disk flat out",
@@ -305,13 +346,6 @@ pub const ALL: [Workload; 21] = [
         parameters: "own=240M hot=64M rate=max",
         populated_mib: 240,
         sweep: true,
-        ..HANDOVER
-    },
-    Workload {
-        name: "handover-1G",
-        memory_mib: 1024,
-        parameters: "own=1000M hot=64M rate=max",
-        populated_mib: 1000,
         ..HANDOVER
     },
     Workload {
@@ -398,14 +432,19 @@ mod tests {
                 "idle-8G",
                 "hot-64M",
                 "hot-64M-plaintext",
-                "hot-256M",
                 "zipf",
                 "zeroes",
                 "link-1g",
-                "2vcpu",
+                "booted-1g",
+                "cache-1g",
+                "database-1g",
+                "busy-1g",
+                "cache-2500m",
+                "database-2500m",
+                "cache",
+                "database",
                 "disk",
                 "handover-256M",
-                "handover-1G",
                 "handover-4G",
                 "idle-128vcpu",
                 "sparse-1T",
@@ -413,7 +452,7 @@ mod tests {
             ]
         );
         assert_eq!(names(&["zipf", "idle"]).unwrap(), ["idle", "zipf"]);
-        assert_eq!(names(&["idle-tls"]).unwrap(), ["idle-tls"]);
+        assert_eq!(names(&["smoke"]).unwrap(), ["smoke"]);
         assert!(names(&["none"]).unwrap().is_empty());
         let wrong = names(&["idel"]).unwrap_err().to_string();
         assert!(

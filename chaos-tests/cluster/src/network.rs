@@ -369,10 +369,16 @@ impl Network {
         Ok(delayed)
     }
 
-    /// Bytes that an endpoint has sent, as the bridge counts them. Call it on a thread in the bridge's namespace.
+    /// Bytes that an endpoint has sent, as the bridge counts them.
     pub fn bytes_sent(&self, index: usize) -> Result<u64> {
         let port = &self.endpoints[index].port;
-        let table = fs::read_to_string("/proc/thread-self/net/dev").context("reading the links' counters")?;
+        // The caller's thread may be in the namespace of another cluster.
+        let read = || {
+            self.hub.enter()?;
+            fs::read_to_string("/proc/thread-self/net/dev").context("reading the links' counters")
+        };
+        let table =
+            std::thread::scope(|scope| scope.spawn(read).join()).expect("reading a file does not panic")?;
         received_by(&table, port).with_context(|| format!("no counter of {port} in {table:?}"))
     }
 

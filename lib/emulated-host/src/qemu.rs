@@ -66,7 +66,9 @@ impl Tools {
         self
     }
 
-    fn qemu(&self) -> Command {
+    /// QEMU without any hardware.
+    #[must_use]
+    pub fn qemu(&self) -> Command {
         let mut command = Command::new(&self.qemu);
         if let Some(root) = &self.unpacked {
             let libraries = LIBRARIES.map(|folder| root.join(folder));

@@ -32,6 +32,8 @@ pub enum Content {
     Repeat,
     /// Words that do not compress.
     Random,
+    /// What the loader has put there. Such a page has no header: see [`Page::digest`].
+    Initrd,
 }
 
 /// What is wrong with a page that was read back.
@@ -71,7 +73,7 @@ impl Page {
         match content {
             Content::Zero => words[BODY..].fill(0),
             Content::Repeat => words[BODY..].fill(seed),
-            Content::Random => {
+            Content::Random | Content::Initrd => {
                 let mut state = seed;
                 for word in &mut words[BODY..] {
                     state = state.wrapping_add(0x9e37_79b9_7f4a_7c15);
@@ -104,6 +106,19 @@ impl Page {
             return Err(Corruption::Checksum);
         }
         Ok(())
+    }
+
+    /// A checksum of all words, for a page without a header.
+    #[must_use]
+    pub fn digest(&self) -> u64 {
+        mix(self.checksum()) ^ self.0[CHECKSUM]
+    }
+
+    /// Changes the quarter of the page that `choice` selects, so that it compresses about as well as before.
+    pub fn stir(&mut self, choice: u64) {
+        let quarter = &mut self.0[(choice % 4) as usize * (WORDS / 4)..][..WORDS / 4];
+        quarter.rotate_left(1);
+        quarter[0] = quarter[0].wrapping_add(1);
     }
 
     /// The sequence in the header, whatever it is worth.

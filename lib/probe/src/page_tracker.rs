@@ -1,6 +1,6 @@
 //! Tracks one processor's owned pages: a record of what it last wrote to each, and the check against it.
 //!
-//! The record (an expected sequence a page) lives in other memory than the pages. A page that fails is repaired after it was counted, so
+//! The record (an expected sequence a page, or the digest of a page of the initrd) lives in other memory than the pages. A page that fails is repaired after it was counted, so
 //! that each loss counts once; the count itself never goes down.
 
 use crate::page::{Content, Corruption, Page};
@@ -60,6 +60,10 @@ impl<'a, P: Pages> PageTracker<'a, P> {
     ///
     /// Returns whether it was written to.
     pub fn fill(&mut self, index: usize) -> bool {
+        if self.content == Content::Initrd {
+            self.expected[index] = self.pages.page(index).digest();
+            return false;
+        }
         if self.content != Content::Zero {
             self.put(index, 1);
             return true;
@@ -81,6 +85,16 @@ impl<'a, P: Pages> PageTracker<'a, P> {
         let sequence = self.expected[index];
         let number = self.number(index);
         let page = self.pages.page(index);
+        if self.content == Content::Initrd {
+            let found = page.digest();
+            self.expected[index] = found;
+            return (found == sequence).then_some(()).ok_or(Loss {
+                page: number,
+                expected_sequence: sequence,
+                found_sequence: found,
+                corruption: Corruption::Checksum,
+            });
+        }
         let Err(corruption) = page.verify(number, sequence) else {
             return Ok(());
         };
@@ -104,7 +118,12 @@ impl<'a, P: Pages> PageTracker<'a, P> {
     /// The loss of what the page held before.
     pub fn rewrite(&mut self, index: usize) -> Result<(), Loss> {
         let result = self.verify(index);
-        self.put(index, self.expected[index] + 1);
+        if self.content == Content::Initrd {
+            self.pages.page(index).stir(self.expected[index]);
+            self.fill(index);
+        } else {
+            self.put(index, self.expected[index] + 1);
+        }
         result
     }
 
@@ -176,6 +195,21 @@ mod tests {
             assert_eq!(find(&mut tracker, 2), Err(loss));
             assert_eq!(tracker.verify(2), Ok(()));
         }
+    }
+
+    #[test]
+    fn stale_page_of_an_initrd_is_one_loss() {
+        let mut expected = [0; 2];
+        let mut tracker = filled(&mut expected, Content::Initrd);
+        for _ in 0..100 {
+            let stale = tracker.pages[1].clone();
+            assert_eq!((tracker.rewrite(1), tracker.verify(1)), (Ok(()), Ok(())));
+            let written = core::mem::replace(&mut tracker.pages[1], stale);
+            assert!(tracker.verify(1).is_err() && tracker.verify(1).is_ok());
+            tracker.pages[1] = written;
+            tracker.fill(1);
+        }
+        assert!(tracker.pages[0].is_zero());
     }
 
     #[test]

@@ -420,7 +420,8 @@ fn content(text: &str) -> Result<Content, Why> {
         "zero" => Ok(Content::Zero),
         "repeat" => Ok(Content::Repeat),
         "random" => Ok(Content::Random),
-        _ => Err(Why::NotOneOf("zero, repeat, random")),
+        "initrd" => Ok(Content::Initrd),
+        _ => Err(Why::NotOneOf("zero, repeat, random, initrd")),
     }
 }
 
@@ -557,7 +558,7 @@ mod tests {
             ("rate=fast", "rate=fast", "must be one of max"),
             ("rate=-1", "rate=-1", "must be one of max"),
             ("pattern=zip", "pattern=zip", "sequential, uniform, zipf"),
-            ("content=x", "content=x", "zero, repeat, random"),
+            ("content=x", "content=x", "zero, repeat, random, initrd"),
             ("cpus=0", "cpus=0", "from 1 to 16"),
             ("cpus=17", "cpus=17", "from 1 to 16"),
             ("hz=9", "hz=9", "from 10 to 4000"),

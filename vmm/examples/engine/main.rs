@@ -22,6 +22,7 @@ use std::{env, fs};
 use anyhow::{Context, Result, ensure};
 use clap::{Parser, ValueEnum, value_parser};
 use drover_vmm::sys::wiping::Wiping;
+use nix::sched::{CloneFlags, unshare};
 use nix::sys::prctl::set_pdeathsig;
 use nix::sys::signal::Signal;
 
@@ -44,6 +45,12 @@ struct Arguments {
     /// The memory that the guest uses, a multiple of 8
     #[arg(long, value_name = "N", default_value_t = 1024, value_parser = value_parser!(u64).range(8..=32768))]
     size_mib: u64,
+    /// The guest's memory instead of random pages. It replaces --size-mib
+    #[arg(long, value_name = "FILE")]
+    image: Option<PathBuf>,
+    /// Limits the link to this many Mbit/s; needs root
+    #[arg(long, value_name = "N", value_parser = value_parser!(u32).range(10..))]
+    link_mbit: Option<u32>,
     /// Writes every figure to this file
     #[arg(long, value_name = "FILE")]
     json: Option<PathBuf>,
@@ -59,7 +66,18 @@ fn main() -> Result<()> {
         set_pdeathsig(Signal::SIGKILL)?;
         return target::serve(&serde_json::from_str(request)?, &mut io::stdout());
     }
-    let size_mib = arguments.size_mib;
+    if let Some(mbit_s) = arguments.link_mbit {
+        limit_link(mbit_s).context("--link-mbit")?;
+    }
+    let image = arguments
+        .image
+        .as_ref()
+        .map(fs::read)
+        .transpose()
+        .context("--image")?;
+    let size_mib = (image.as_ref()).map_or(arguments.size_mib, |image| {
+        (image.len() as u64).div_ceil(8 << 20).max(1) * 8
+    });
     ensure!(
         size_mib.is_multiple_of(8),
         "--size-mib must be a multiple of 8, not {size_mib}"
@@ -67,6 +85,7 @@ fn main() -> Result<()> {
     let mut rows = Row::value_variants().to_vec();
     rows.retain(|row| arguments.only.is_empty() || arguments.only.contains(row));
     let bench = Bench::new(size_mib << 20, serve_in_process)?;
+    image.map_or(Ok(()), |image| bench.load(image))?;
     let mut runs = Vec::new();
     for number in 1..=arguments.runs {
         let mut run = Run::new();
@@ -75,9 +94,10 @@ fn main() -> Result<()> {
                 .measure(row)
                 .with_context(|| format!("run {number} of {row}"))?;
             eprintln!(
-                "run {number} {row}: {:.0} ms, CPU {:.0} ms",
+                "run {number} {row}: {:.0} ms, CPU {:.0} ms, {} MiB",
                 sample.elapsed_ms,
-                sample.cpu_ms()
+                sample.cpu_ms(),
+                sample.bytes >> 20
             );
             run.insert(row, sample);
         }
@@ -91,6 +111,17 @@ fn main() -> Result<()> {
         }
     }
     println!("{}", report::render(&runs, size_mib));
+    Ok(())
+}
+
+/// Moves this process into a network of its own, whose loopback has a token bucket like the hosts of `bench migration`.
+fn limit_link(mbit_s: u32) -> Result<()> {
+    unshare(CloneFlags::CLONE_NEWNET)?;
+    let shape = format!("qdisc add dev lo root tbf burst 256kb latency 50ms rate {mbit_s}mbit");
+    for (program, words) in [("ip", "link set lo up mtu 1500"), ("tc", &shape)] {
+        let status = Command::new(program).args(words.split(' ')).status()?;
+        ensure!(status.success(), "`{program} {words}` failed: {status}");
+    }
     Ok(())
 }
 

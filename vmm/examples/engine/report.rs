@@ -27,6 +27,7 @@ pub fn render(runs: &[Run], size_mib: u64) -> String {
         ),
     };
     table.add_cpu_times();
+    table.add_compression();
     table.add_serial_stages();
     table.add_sparse_guests();
     table.add_last_round();
@@ -70,6 +71,17 @@ impl Table<'_> {
         self.add("**CPU of `plaintext`, over `copy`**", 2, |run| {
             Some(cpu(run, Row::Plaintext)? / cpu(run, Row::Copy)?)
         });
+    }
+
+    fn add_compression(&mut self) {
+        for row in [Row::Tls, Row::Off, Row::Lz4, Row::Zstd] {
+            self.add_of(row, "MiB sent", 0, |sample| (sample.bytes >> 20) as f64);
+        }
+        for row in [Row::Off, Row::Lz4, Row::Zstd] {
+            self.add(&format!("**time of `tls`, over `{row}`**"), 2, |run| {
+                Some(run.get(&Row::Tls)?.elapsed_ms / run.get(&row)?.elapsed_ms)
+            });
+        }
     }
 
     fn add_serial_stages(&mut self) {

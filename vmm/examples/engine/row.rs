@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::fmt;
 
 use clap::ValueEnum;
+use drover_proto::v1::Compression;
 use serde::{Deserialize, Serialize};
 
 use crate::clock::CpuTime;
@@ -21,6 +22,12 @@ pub enum Row {
     Copy,
     /// The engine with its defaults
     Tls,
+    /// The engine with `--compression off`
+    Off,
+    /// The engine with `--compression lz4`
+    Lz4,
+    /// The engine with `--compression zstd`
+    Zstd,
     /// Encryption and decryption alone
     Cipher,
     /// The engine with eight streams, while its calls to guest memory are timed
@@ -47,6 +54,16 @@ impl Row {
             Self::SparseLarge => Some(128 << 30),
             Self::IdleHuge => Some(1 << 40),
             _ => None,
+        }
+    }
+
+    /// The user's option.
+    pub fn compression(self) -> Compression {
+        match self {
+            Self::Off => Compression::Off,
+            Self::Lz4 => Compression::Lz4,
+            Self::Zstd => Compression::Zstd,
+            _ => Compression::Auto,
         }
     }
 

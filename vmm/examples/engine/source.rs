@@ -55,6 +55,12 @@ impl Bench {
         })
     }
 
+    /// Replaces the idle guest's content by `image` and zeros.
+    pub fn load(&self, mut image: Vec<u8>) -> Result<()> {
+        image.resize(self.idle.bytes().try_into()?, 0);
+        Ok(self.idle.write_pages(0, &image)?)
+    }
+
     pub fn measure(&self, row: Row) -> Result<Sample> {
         let used_bytes = self.idle.bytes();
         match (row, row.sparse_bytes()) {
@@ -120,6 +126,7 @@ fn migrate(memory: &Memory, addr: SocketAddr, request: &Request) -> Result<HoleQ
     };
     let mut options = MigrationOptions {
         plaintext: row == Row::Plaintext,
+        compression: row.compression().into(),
         // A stall of the machine must not abort the migration. Rounds continue while they shorten the blackout.
         max_downtime_ms: 10_000,
         ..MigrationOptions::default()

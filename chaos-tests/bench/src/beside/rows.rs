@@ -177,7 +177,8 @@ pub fn table(report: &Report, figures: &[Figure]) -> String {
 pub fn line(run: &Run, figures: &[Figure]) -> String {
     let side = match run.side {
         Side::Ours => "ours",
-        Side::Qemu | Side::QemuShort => "QEMU",
+        Side::Qemu | Side::QemuShort | Side::QemuDefault => "QEMU",
+        Side::Baseline => "baseline",
         Side::Copy => "copy",
     };
     let said = match &run.error {

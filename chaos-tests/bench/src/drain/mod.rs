@@ -1,22 +1,26 @@
 //! What it takes to empty a host: `cargo xtask bench drain`. Its VMs are moved one by one first, then by a drain; and a plan is made for a host with many, of
-//! which there are records only.
+//! which there are records only. Then [`limited`] drains a host over a slow link.
 
+mod limited;
+
+use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
 use anyhow::{Result, ensure};
 use drover_chaos_cluster::client::probe_spec;
 use drover_chaos_cluster::cluster::{HOSTS, host_name};
 use drover_chaos_cluster::{Cluster, Console, Settings, await_some};
-use drover_proto::v1::{Blackout, Command, DrainPhase, MigrationPhase, OnStuck};
+use drover_proto::v1::{Blackout, Command, Drain, DrainPhase, MigrationPhase, OnStuck};
 use drover_state::State;
 use serde::Serialize;
 
 use crate::many::{millis, to_error, vm_name};
 use crate::options::ClusterOptions;
+use crate::peer::Peer;
 use crate::prefault::touch_memory;
 use crate::records::{place_vm, register_host};
 use crate::sync_probe::SyncProbe;
-use crate::{blackout_parts, table};
+use crate::{blackout_parts, qemu, table};
 
 /// VMs of the host that is emptied.
 const VMS: usize = 10;
@@ -34,12 +38,31 @@ pub struct Arguments {
     /// Drains
     #[arg(long, value_name = "N", default_value_t = 3, value_parser = clap::value_parser!(u32).range(1..=100))]
     runs: u32,
+    /// Only these parts
+    #[arg(long, value_name = "NAME,…", value_delimiter = ',')]
+    only: Vec<Part>,
+    /// The QEMU to compare with over the limited link
+    #[arg(long, value_name = "PROGRAM", default_value = qemu::PROGRAM)]
+    qemu: PathBuf,
+    /// Also drains over the limited link with these programs, such as those of a release
+    #[arg(long, value_name = "DIR", value_parser = |text: &str| std::path::absolute(text))]
+    baseline: Option<PathBuf>,
     #[command(flatten)]
     cluster: ClusterOptions,
 }
 
+#[derive(Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
+enum Part {
+    /// Ten guests over the machine's own link, beside their migrations one by one
+    Direct,
+    /// Twenty guests over 1 Gbit/s, beside QEMU
+    Limited,
+}
+
 #[derive(Debug, Default, Serialize)]
 struct Report {
+    /// The drains of each run over the limited link, ours first.
+    limited: Vec<Vec<limited::Drained>>,
     runs: Vec<Run>,
     /// For a host with 500 VMs.
     plan_ms: f64,
@@ -69,6 +92,32 @@ pub fn bench(arguments: &Arguments) -> Result<()> {
         plan_ms: plan()?.as_secs_f64() * 1000.0,
         ..Report::default()
     };
+    let has = |part| arguments.only.is_empty() || arguments.only.contains(&part);
+    let peer = has(Part::Limited)
+        .then(|| Peer::inspect(&arguments.qemu))
+        .transpose()?;
+    if has(Part::Direct) {
+        drain_directly(arguments, &mut report)?;
+    }
+    if let Some(peer) = peer {
+        let (options, settings) = (&arguments.cluster, crate::migration::settings);
+        for _ in 0..arguments.runs {
+            let mut drains = vec![limited::by_drover(&options.setup(settings()), "ours")?];
+            if let Some(baseline) = &arguments.baseline {
+                drains.push(limited::by_drover(
+                    &options.setup_of_baseline(settings(), baseline),
+                    "baseline",
+                )?);
+            }
+            drains.extend(limited::by_qemu(&options.setup(settings()), &peer)?);
+            report.limited.push(drains);
+        }
+        println!("{}", limited::render(&report.limited));
+    }
+    arguments.cluster.write_figures(&report)
+}
+
+fn drain_directly(arguments: &Arguments, report: &mut Report) -> Result<()> {
     let setup = arguments.cluster.setup(Settings {
         max_downtime_ms: crate::DOWNTIME_MS,
         ..Settings::default()
@@ -89,7 +138,13 @@ pub fn bench(arguments: &Arguments) -> Result<()> {
     println!("{report:#?}");
     let longest = report.runs.iter().map(|run| (run.blackout_ms, &run.blackout_us));
     println!("{}", table::longest_blackouts(longest));
-    arguments.cluster.write_figures(&report)
+    Ok(())
+}
+
+fn drain_of(cluster: &Cluster, host: &str) -> Result<Drain, String> {
+    let hosts = cluster.client.hosts().map_err(|fault| fault.to_string())?;
+    let named = (hosts.into_iter()).find(|found| found.spec.as_ref().is_some_and(|spec| spec.name == host));
+    Ok(named.and_then(|found| found.drain).unwrap_or_default())
 }
 
 /// Moves all VMs that are elsewhere to `host`, one after the other.
@@ -125,11 +180,7 @@ fn empty_twice(cluster: &Cluster, consoles: &mut [Console]) -> Result<Run> {
         .drain_host(&home, OnStuck::Fail)
         .map_err(to_error)?;
     await_some("the host to be empty", || {
-        let hosts = cluster.client.hosts().map_err(|fault| fault.to_string())?;
-        let named = hosts
-            .into_iter()
-            .find(|host| host.spec.as_ref().is_some_and(|spec| spec.name == home));
-        let drain = named.and_then(|host| host.drain).unwrap_or_default();
+        let drain = drain_of(cluster, &home)?;
         match drain.phase() {
             DrainPhase::Empty => Ok(()),
             _ => Err(format!("{drain:?}")),

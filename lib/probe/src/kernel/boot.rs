@@ -1,4 +1,4 @@
-//! What the loader handed over: a command line and a memory map.
+//! What the loader handed over: a command line, a memory map and perhaps an initrd.
 //!
 //! Two forms: Xen's `hvm_start_info` (PVH boot ABI, `xen/include/public/arch-x86/hvm/start_info.h`) and Linux's `boot_params` (kernel
 //! documentation, `Documentation/arch/x86/zero-page.rst`). Both are read once, before any owned page is touched.
@@ -20,6 +20,8 @@ pub struct BootInfo {
     line: [u8; COMMAND_LINE_MAX],
     length: usize,
     layout: Layout,
+    /// Address and size of the initrd; 0 without one.
+    initrd: (u64, u64),
 }
 
 impl BootInfo {
@@ -29,6 +31,7 @@ impl BootInfo {
             line: [0; COMMAND_LINE_MAX],
             length: 0,
             layout: Layout::new(),
+            initrd: (0, 0),
         };
         if kind == KIND_PVH {
             info.read_pvh(address);
@@ -51,11 +54,20 @@ impl BootInfo {
         &self.layout
     }
 
+    /// Address and size of the initrd, which only the PVH entry point reads.
+    pub fn initrd(&self) -> (u64, u64) {
+        self.initrd
+    }
+
     fn read_pvh(&mut self, at: u64) {
         if get::<u32>(at) != PVH_MAGIC {
             return;
         }
         self.copy_line(get::<u64>(at + 24));
+        if get::<u32>(at + 12) > 0 {
+            let module = get::<u64>(at + 16);
+            self.initrd = (get(module), get(module + 8));
+        }
         let version = get::<u32>(at + 4);
         let entries = if version >= 1 {
             u64::from(get::<u32>(at + 48)).min(ENTRIES_MAX)

@@ -2,6 +2,7 @@
 
 use drover_probe::PAGE_SIZE;
 use drover_probe::layout::Layout;
+use drover_probe::page::Content;
 use drover_probe::params::{BadParam, Params, Why};
 
 use super::plan::Plan;
@@ -29,10 +30,20 @@ pub struct Draft {
 }
 
 impl Draft {
-    /// Follows the command line within the memory there is.
-    pub fn make<'a>(line: &'a str, memory: &Layout) -> Result<Draft, BadParam<'a>> {
-        let params = Params::parse(line)?;
+    /// Follows the command line within the memory there is. `initrd`: its address and size.
+    pub fn make<'a>(line: &'a str, memory: &Layout, initrd: (u64, u64)) -> Result<Draft, BadParam<'a>> {
+        let mut params = Params::parse(line)?;
         let mut layout = memory.clone();
+        let mut image = Layout::new();
+        if params.content == Content::Initrd {
+            image.add(initrd.0, initrd.1, 0, u64::MAX);
+            params.own_pages = image.pages();
+            if params.hot_pages > params.own_pages {
+                let (word, own_pages) = ("content=initrd", params.own_pages);
+                let why = Why::HotAboveOwn { own_pages };
+                return Err(BadParam { word, why });
+            }
+        }
         let room = layout.pages();
         let wanted = [
             match (params.disk_bench, params.disk_timed) {
@@ -69,6 +80,10 @@ impl Draft {
             });
         };
         machine::map_up_to(layout.end());
+        // The allocations take the lowest pages, and loaders put the initrd at the top of the low memory.
+        if params.content == Content::Initrd {
+            layout = image;
+        }
         Ok(Draft {
             params,
             layout,

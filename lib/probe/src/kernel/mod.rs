@@ -75,7 +75,7 @@ fn first(kind: u64, boot_address: u64) -> ! {
     let info = BootInfo::read(kind, boot_address);
     let plan = match info
         .command_line()
-        .and_then(|line| Draft::make(line, info.layout()))
+        .and_then(|line| Draft::make(line, info.layout(), info.initrd()))
     {
         Ok(draft) => draft,
         Err(bad) => {
