@@ -140,7 +140,7 @@ mod tests {
         let report = Report::example(&[
             ("idle", 100.0, Some(800.0)),
             ("zipf", 200.0, Some(100.0)),
-            ("handover-1G", 50.0, None),
+            ("handover-4G", 50.0, None),
         ]);
         let chart = draw(&report).unwrap();
         svg::assert_well_formed(&chart);

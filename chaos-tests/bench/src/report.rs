@@ -169,7 +169,7 @@ mod tests {
         let report = Report::example(&[
             ("idle", 100.0, Some(800.0)),
             ("zipf", 200.0, Some(100.0)),
-            ("handover-1G", 50.0, None),
+            ("handover-4G", 50.0, None),
         ]);
         assert!((report.geometric_mean.total.unwrap() - 0.5).abs() < 1e-9);
         assert_eq!(report.geometric_mean.work_lost, None);

@@ -451,7 +451,7 @@ mod tests {
                 "0.30 (0.10 to 0.50)"
             ]
         );
-        assert_eq!(spread_row(&summary, Side::Copy).unwrap()[8], "900 (900 to 900)");
+        assert_eq!(spread_row(&summary, Side::Copy).unwrap()[11], "900 (900 to 900)");
         assert_eq!(spread_row(&summary, Side::Qemu), None);
         assert_eq!(summary.ratio.total, None);
     }
