@@ -1,7 +1,7 @@
 //! Tracks one processor's owned pages: a record of what it last wrote to each, and the check against it.
 //!
-//! The record (an expected sequence a page, or the digest of a page of the initrd) lives in other memory than the pages. A page that fails is repaired after it was counted, so
-//! that each loss counts once; the count itself never goes down.
+//! The record (an expected sequence a page, or the digest of a page of the initrd) lives in other memory than the pages. A page
+//! that fails is repaired after it was counted, so that each loss counts once; the count itself never goes down.
 
 use crate::page::{Content, Corruption, Page};
 

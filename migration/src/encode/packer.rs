@@ -12,7 +12,7 @@ use crate::pages::PAGE_SIZE;
 
 /// A batch must shrink to this size, in percent. A smaller gain is not worth the receiver's work.
 const WORTHWHILE_PERCENT: usize = 95;
-/// After a batch that has not shrunk, this many pages of the next one are tried first.
+/// Unless the last batch has shrunk, this many pages of the next one are tried first.
 const SAMPLE_PAGES: usize = 4;
 
 /// The compressor of one worker.
@@ -20,8 +20,8 @@ const SAMPLE_PAGES: usize = 4;
 pub struct Packer {
     compressor: Compressor,
     selector: Selector,
-    /// Whether the last batch has not shrunk.
-    is_doubtful: bool,
+    /// Whether the last batch has shrunk.
+    has_shrunk: bool,
 }
 
 /// The processor time of this thread.
@@ -46,13 +46,13 @@ impl Packer {
     /// Compresses `content` into `out`, which must have [`Compressor::max_output_size`] bytes. Returns the length, or
     /// `None` if the content is better sent as it is.
     pub fn pack(&mut self, level: Level, content: &[u8], out: &mut [u8]) -> Result<Option<usize>, ApiError> {
-        if content.is_empty() || (self.is_doubtful && !self.sample_shrinks(level, content, out)?) {
+        if content.is_empty() || !(self.has_shrunk || self.sample_shrinks(level, content, out)?) {
             return Ok(None);
         }
         let (began, ran_before) = (Instant::now(), running_time());
         let length = self.compressor.compress(level, content, out)?;
         let length = length.filter(|length| is_worthwhile(content.len(), *length));
-        self.is_doubtful = length.is_none();
+        self.has_shrunk = length.is_some();
         if length.is_some() {
             self.selector.record(&Work {
                 level,
