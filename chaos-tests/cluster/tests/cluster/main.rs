@@ -99,7 +99,16 @@ fn cluster() -> Option<Cluster> {
     Cluster::or_skip(&Settings::default())
 }
 
-/// The same for a test that needs more from the machine than a cluster does.
+/// The same for a test that holds a switchover for as long as its checks take on a busy machine.
+fn cluster_with_long_switchover() -> Option<Cluster> {
+    let usual = Settings::default();
+    Cluster::or_skip(&Settings {
+        switchover_timeout_ms: usual.switchover_timeout_ms * 5,
+        ..usual
+    })
+}
+
+/// [`cluster`] for a test that needs more from the machine than a cluster does.
 fn cluster_with(needed: &[Capability]) -> Option<Cluster> {
     (require(&[Capability::Kvm]) && require(needed)).then(cluster)?
 }

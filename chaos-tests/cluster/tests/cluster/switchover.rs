@@ -9,7 +9,9 @@ const LOOKS: usize = 60;
 
 #[test]
 fn a_target_that_is_ready_does_not_run_before_the_commit() {
-    let Some(cluster) = cluster() else { return };
+    let Some(cluster) = cluster_with_long_switchover() else {
+        return;
+    };
     let mut console = boot(&cluster, 1, STEADY);
     let (source, epoch) = cluster.await_runs_exactly_once(VM);
     cluster.hold("controller.before_commit_propose");

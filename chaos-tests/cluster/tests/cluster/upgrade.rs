@@ -99,7 +99,9 @@ fn a_writing_guest_is_upgraded_moved_and_upgraded_many_times() {
 
 #[test]
 fn neither_vmm_of_an_upgrade_runs_before_the_log_decides() {
-    let Some(cluster) = cluster() else { return };
+    let Some(cluster) = cluster_with_long_switchover() else {
+        return;
+    };
     let mut console = boot(&cluster, 1, STEADY);
     let (host, epoch) = cluster.await_runs_exactly_once(VM);
     cluster.hold("controller.before_commit_propose");

@@ -32,7 +32,9 @@ const LEASE_MAX: Duration = Duration::from_secs(30);
 const WITNESS_PORTS: [u16; 3] = [7102, 7103, 7104];
 
 /// Keys that describe running daemons and not stored data, by command.
-const LIVE_KEYS: [(&str, &[&str]); 6] = [
+const LIVE_KEYS: [(&str, &[&str]); 7] = [
+    // Once the archive is a day old, the leader's daily check finds that the store is away.
+    ("backup store list", &["failure"]),
     (
         "cluster status",
         &[
