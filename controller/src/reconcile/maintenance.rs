@@ -103,7 +103,7 @@ impl Reconciler for Maintenance {
     fn plan(&mut self, state: &State, now: Clock) -> Vec<Kind> {
         Vec::from_iter(match state.unfinished_maintenance() {
             Some(run) => self.advance(state, run, now),
-            None if state.awaits_maintenance_command(now.unix_ms) => None,
+            None if state.awaits_maintenance_reboot(now.unix_ms) => None,
             None => self.start_scheduled(state, now.unix_ms),
         })
     }

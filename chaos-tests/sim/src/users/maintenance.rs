@@ -285,24 +285,18 @@ pub async fn end_runs() {
             } else {
                 abort().await;
             }
-        } else if cluster().look(|state| Some(awaits_command(state))) == Some(true) {
+        } else if cluster().look(|state| Some(state.has_maintenance_orders())) == Some(true) {
             abort().await;
         }
         sleep(REPAIR_TIME).await;
     }
 }
 
-/// Whether the last run has an order. An ended one keeps those of the commands that its client has not reported.
-fn awaits_command(state: &State) -> bool {
-    let last = state.maintenance_runs().next_back();
-    last.is_some_and(|run| run.hosts.iter().any(|entry| entry.order.is_some()))
-}
-
 /// Waits until [`end_runs`] has nothing left to do, and no host carries out an order any more.
 pub async fn await_end_of_runs() {
     let has_ended = || {
         let is_idle = |state: &State| {
-            let has_run = state.unfinished_maintenance().is_some() || awaits_command(state);
+            let has_run = state.unfinished_maintenance().is_some() || state.has_maintenance_orders();
             Some(!has_run && state.maintenance_schedule().is_none())
         };
         let mut services = cluster()

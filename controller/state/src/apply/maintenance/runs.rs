@@ -87,7 +87,7 @@ impl Tx<'_> {
         check_hosts_exist(self.state, &options)?;
         let run = self.new_run(start, options, asked.client.as_ref());
         let maintains = |host: &str| run.host(host).is_some_and(|entry| !entry.step().is_final());
-        self.check_commands_have_ended(|host| asked.anew && maintains(host))?;
+        (self.state).check_no_reboot_pending(self.now_ms, |host| asked.anew && maintains(host))?;
         check_no_other_out(self.state, &run, true)?;
         let due = run.hosts.iter().filter(|entry| !entry.step().is_final());
         (due.filter_map(|entry| self.state.host(&entry.host))).try_for_each(check_own_cordon)?;
@@ -109,7 +109,7 @@ impl Tx<'_> {
         if let Some(run) = self.state.unfinished_maintenance() {
             return Err(unfinished(run));
         }
-        self.check_commands_have_ended(|_| false)?;
+        self.state.check_no_reboot_pending(self.now_ms, |_| false)?;
         let schedule = (self.state.maintenance.schedule.as_mut())
             .filter(|schedule| schedule.since_ms < start.scheduled_ms)
             .ok_or_else(|| ApiError::new(Code::Changed, "the schedule has changed in the meantime"))?;

@@ -195,6 +195,40 @@ fn host_that_was_restored_after_its_client_left_is_drained_before_its_command() 
     assert_eq!((entry.step(), &entry.order), (Step::Ready, &None));
 }
 
+/// Checks that host1 gets no VMs and no new run until `seconds` have passed, and lets them pass.
+fn assert_held_for(site: &mut Site, seconds: u64) {
+    let until_ms = site.c.now_ms + seconds * 1_000;
+    let fault = site.c.fault(restore_host("host1"));
+    assert!(fault.message.ends_with(&format!("or in {seconds} s")), "{fault}");
+    site.c.now_ms = until_ms - 1_000;
+    assert!(site.c.state.awaits_maintenance_reboot(site.c.now_ms));
+    for command in [
+        restore_host("host1"),
+        start_by(site, ("second", "patch"), "", false),
+    ] {
+        assert_eq!(site.c.refused(command), Code::Maintenance);
+    }
+    site.c.now_ms = until_ms;
+}
+
+#[test]
+fn abort_after_a_command_holds_its_host_for_a_minute_or_a_longer_time_to_settle() {
+    for (settle_ms, held_s) in [(0, 60), (20_000, 60), (300_000, 300)] {
+        let mut site = Site::new(3, 1);
+        let Kind::StartMaintenance(mut start) = start_by(&site, ("first", "patch"), "", false) else {
+            unreachable!()
+        };
+        start.asked.as_mut().unwrap().options = Some(options(|options| options.settle_ms = Some(settle_ms)));
+        site.c.ok(Kind::StartMaintenance(start));
+        site.until_step("host1", Step::Updating);
+        site.c.ok(result_for(&site, "host1", false));
+        site.c.now_ms += 15_000;
+        site.c.ok(abort_run());
+        assert_held_for(&mut site, held_s);
+        site.c.ok(restore_host("host1"));
+    }
+}
+
 #[test]
 fn aborted_run_keeps_vms_off_a_host_until_its_command_has_ended_and_settled() {
     for failed in [false, true] {
@@ -205,13 +239,12 @@ fn aborted_run_keeps_vms_off_a_host_until_its_command_has_ended_and_settled() {
         assert_eq!(site.c.refused(restore_host("host1")), Code::Maintenance);
         let next = start_by(&site, ("second", "patch"), "", false);
         assert_eq!(site.c.refused(next), Code::Maintenance);
-        assert!(site.c.state.awaits_maintenance_command(site.c.now_ms));
+        assert!(site.c.state.awaits_maintenance_reboot(site.c.now_ms));
         site.c.ok(result);
-        assert!(!site.c.state.awaits_maintenance_command(site.c.now_ms));
         if !failed {
-            assert_eq!(site.c.refused(restore_host("host1")), Code::Maintenance);
-            site.c.now_ms += 5_000;
+            assert_held_for(&mut site, 60);
         }
+        assert!(!site.c.state.awaits_maintenance_reboot(site.c.now_ms));
         site.c.ok(restore_host("host1"));
         assert_eq!(site.run().state(), RunState::Aborted);
     }
