@@ -2,7 +2,6 @@
 //!
 //! The causes contain no counters and no text of Ceph, because each change of a cause is a log entry.
 
-use drover_failpoints::seeded_bug;
 use drover_proto::Code;
 use drover_proto::ceph::COPIES;
 use drover_proto::v1::{CephCluster, CephDaemon, CephMonitor, Drain, DrainPhase};
@@ -124,26 +123,7 @@ pub(super) fn running_daemons(state: &State, watches: &Watches, host: &str) -> V
 
 /// Describes another storage host that may go down at any time, which Ceph cannot know.
 pub(super) fn rival(state: &State, watches: &Watches, host: &str) -> Option<String> {
-    match &state.ceph().permit {
-        Some(permit) if permit.host == host && permit.was_cleared => return None,
-        Some(permit) if permit.host != host && !seeded_bug("ceph-permit-shared") => {
-            let holder = &permit.host;
-            return Some(match state.host_is_reachable(holder) {
-                true => {
-                    format!("{holder} holds the maintenance permit; `ctl host restore {holder}` returns it")
-                }
-                false => format!(
-                    "{holder} holds the maintenance permit; `ctl host restore {holder}` returns it when that host is back, and otherwise `ctl host uncordon {holder}`"
-                ),
-            });
-        }
-        _ => {}
-    }
-    let mut others = state.hosts_leaving_ungated().filter(|name| *name != host);
-    let name = others.find(|name| !running_daemons(state, watches, name).is_empty())?;
-    Some(format!(
-        "{name} may go down without Ceph's consent; reboot it, or run `ctl host restore {name}`"
-    ))
+    state.ceph_rival(host, |name| !running_daemons(state, watches, name).is_empty())
 }
 
 /// Whether a host that shuts down may skip the gate, because no client needs its Cephs.

@@ -248,23 +248,13 @@ impl Planner<'_> {
         if self.options.ignore_ceph || !self.state.is_gated_by_ceph(host) {
             return Ok(());
         }
-        let holder = match &self.state.ceph().permit {
-            Some(permit) if permit.host == host && permit.was_cleared => return Ok(()),
-            Some(permit) if permit.host != host => &permit.host,
-            _ => {
-                let mut others = self.state.hosts_leaving_ungated().filter(|name| *name != host);
-                return others.find(|name| self.state.is_gated_by_ceph(name)).map_or(Ok(()), |name| {
-                    let message = format!(
-                        "Ceph can spare only one host, and {name} may go down without its consent; reboot it, or run `ctl host restore {name}`"
-                    );
-                    Err(ApiError::new(Code::CephUnsafe, message))
-                });
-            }
-        };
-        let message = format!(
-            "Ceph can spare only one host, and {holder} holds the maintenance permit; run `ctl host restore {holder}`, or `ctl host uncordon {holder}` if it is down"
-        );
-        Err(ApiError::new(Code::CephUnsafe, message))
+        let rival = self
+            .state
+            .ceph_rival(host, |name| self.state.is_gated_by_ceph(name));
+        rival.map_or(Ok(()), |rival| {
+            let message = format!("Ceph can spare only one host, and {rival}");
+            Err(ApiError::new(Code::CephUnsafe, message))
+        })
     }
 
     /// Refuses to give a host Drover's new packages before the controllers that this run cannot upgrade.

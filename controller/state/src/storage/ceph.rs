@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 use std::path::Path;
 
+use drover_failpoints::seeded_bug;
 use drover_proto::ceph::managed_pool;
 use drover_proto::v1::{CephClient, CephDaemon, CephPhase, CephPool, DrainPhase, StoredCeph, Volume};
 use drover_proto::{ApiError, Code};
@@ -50,8 +51,31 @@ impl State {
         self.ceph.clusters.iter().any(|cluster| cluster.gates(host))
     }
 
+    /// Describes another storage host that may go down at any time, which Ceph cannot know, with the remedy. `matters` says
+    /// whether Ceph would miss a host that is not gated.
+    pub fn ceph_rival(&self, host: &str, matters: impl Fn(&str) -> bool) -> Option<String> {
+        match &self.ceph().permit {
+            Some(permit) if permit.host == host && permit.was_cleared => return None,
+            Some(permit) if permit.host != host && !seeded_bug("ceph-permit-shared") => {
+                let holder = &permit.host;
+                let otherwise = match self.host_is_reachable(holder) {
+                    true => String::new(),
+                    false => format!(" when that host is back, and otherwise `ctl host uncordon {holder}`"),
+                };
+                return Some(format!(
+                    "{holder} holds the maintenance permit; `ctl host restore {holder}` returns it{otherwise}"
+                ));
+            }
+            _ => {}
+        }
+        let name = (self.hosts_leaving_ungated()).find(|name| *name != host && matters(name))?;
+        Some(format!(
+            "{name} may go down without Ceph's consent; reboot it, or run `ctl host restore {name}`"
+        ))
+    }
+
     /// The hosts that may go down at any time although Ceph's gate has not cleared them.
-    pub fn hosts_leaving_ungated(&self) -> impl Iterator<Item = &str> {
+    fn hosts_leaving_ungated(&self) -> impl Iterator<Item = &str> {
         self.hosts_with_drains().filter_map(|host| {
             let (spec, drain) = (host.spec.as_ref()?, host.drain.as_ref()?);
             let is_ungated = match drain.phase() {
