@@ -91,7 +91,7 @@ pub(crate) fn check_offers(state: &State, entry: &MaintenanceHost, host: &Host) 
 }
 
 /// Whether the host can serve again at once, in the middle of its maintenance.
-pub(crate) fn may_give_back(state: &State, entry: &MaintenanceHost, host: &Host) -> bool {
+pub(crate) fn may_give_back(state: &State, entry: &MaintenanceHost, host: &Host, now_ms: u64) -> bool {
     let is_idle = matches!(
         entry.step(),
         MaintenanceStep::Draining | MaintenanceStep::Updating
@@ -102,6 +102,7 @@ pub(crate) fn may_give_back(state: &State, entry: &MaintenanceHost, host: &Host)
         && host.is_reachable()
         && is_left_by_run(host)
         && check_offers(state, entry, host).is_ok()
+        && state.check_no_late_reboot(&entry.host, now_ms).is_ok()
 }
 
 /// Refuses a host whose Ceph daemons are not all back. The permit returns when they are, or after they were reported down.

@@ -15,6 +15,7 @@
 //! | `selection` | a new run's options and hosts |
 //! | `safety` | whether a host may be drained, updated or rebooted. The planner asks, and `apply` asks again |
 //! | `health` | whether a host is proved healthy |
+//! | `reboots` | whether a host may still reboot, and so must get no VMs |
 //! | `rotation` | the VMs that a host gets with `rotate` |
 //! | `planner` | the leader's next command |
 //! | `vmm_upgrades` | the last part of a run |
@@ -23,6 +24,7 @@
 
 pub(crate) mod health;
 mod planner;
+pub(crate) mod reboots;
 pub(crate) mod rotation;
 pub(crate) mod safety;
 pub(crate) mod selection;

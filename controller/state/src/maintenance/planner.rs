@@ -188,7 +188,7 @@ impl Planner<'_> {
             && matches!(entry.step(), Step::Draining | Step::Updating)
             && let Err(fault) = check_no_other_out(self.state, self.run, true)
                 .and_then(|()| self.check_permit_is_free(&entry.host))
-            && may_give_back(self.state, entry, host)
+            && may_give_back(self.state, entry, host, self.facts.now_ms)
         {
             return Some(Verdict::GiveBack(fault));
         }
@@ -441,6 +441,10 @@ impl Planner<'_> {
     fn before_refill(&self, entry: &MaintenanceHost, host: &Host) -> Verdict {
         if let Err(fault) = check_own_cordon(host) {
             return Verdict::Wait(fault, 0);
+        }
+        if let Err(fault) = self.state.check_no_late_reboot(&entry.host, self.facts.now_ms) {
+            // That hold ends by itself.
+            return Verdict::Wait(fault, u64::MAX);
         }
         let checked = check_up(host)
             .and_then(|()| check_offers(self.state, entry, host))

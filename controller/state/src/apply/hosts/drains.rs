@@ -89,7 +89,7 @@ impl Tx<'_> {
 
     pub(crate) fn uncordon_host(&mut self, uncordon: &UncordonHostRequest) -> Applied {
         let name = &uncordon.name;
-        self.check_may_refill(name)?;
+        self.state.check_may_refill(name, self.now_ms)?;
         let host = self.known_host("name", name)?;
         refuse_while_moving(name, host)?;
         self.end_departure(name);
@@ -234,7 +234,7 @@ impl Tx<'_> {
 
     pub(crate) fn restore_host(&mut self, restore: &RestoreHostRequest) -> Applied {
         let (now_ms, caller, name) = (self.now_ms, self.caller, &restore.name);
-        self.check_may_refill(name)?;
+        self.state.check_may_refill(name, self.now_ms)?;
         let is_here = |vm: &&String| self.state.vm(vm).is_some_and(|vm| host_of(vm) == name);
         let here: Vec<&String> = restore.only.iter().filter(is_here).collect();
         let drains = self.state.host(name).into_iter().flat_map(|host| &host.drain);

@@ -1,6 +1,5 @@
 //! The commands of maintenance runs. `crate::maintenance` explains the steps, and has the rules.
 
-mod reboots;
 mod reports;
 mod runs;
 mod steps;

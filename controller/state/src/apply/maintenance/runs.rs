@@ -11,6 +11,7 @@ use crate::apply::{Applied, Tx, reason};
 use crate::fields::{check_count, check_size, invalid, listed};
 use crate::hosts::{drain_phase, is_drained, is_own_drain};
 use crate::limits::{HOSTS_MAX, MAINTENANCE_RUNS_MAX};
+use crate::maintenance::reboots::may_reboot;
 use crate::maintenance::safety::{check_no_other_out, check_own_cordon};
 use crate::maintenance::selection::{
     check_hosts_exist, check_names, checked_options, checked_schedule, entries, excuse_others, skip_cordoned,
@@ -196,6 +197,7 @@ impl Tx<'_> {
         let mut skip = std::mem::replace(&mut options.skip, known);
         skip.retain(|name| !options.skip.contains(name));
         check_names(self.state, "skip", &skip)?;
+        self.state.check_may_skip(&skip, self.now_ms)?;
         let is_new = run.client != client.id;
         let run = self.run_mut();
         run.options = Some(options);
@@ -226,6 +228,7 @@ impl Tx<'_> {
         let run = self.state.known_maintenance()?;
         check_count("skip", asked.skip.len(), HOSTS_MAX)?;
         check_names(self.state, "skip", &asked.skip)?;
+        self.state.check_may_skip(&asked.skip, self.now_ms)?;
         let has_lost_client = run.exec && run.client.is_empty();
         self.resume(&asked.skip, has_lost_client);
         Ok(self.run_response())
@@ -251,7 +254,12 @@ impl Tx<'_> {
             let (name, step) = (entry.host.as_str(), entry.step());
             if skip.contains(&entry.host) {
                 self.abort_drain_of_run(name, step);
-                self.set_step(name, Step::Skipped).failure = entry.failure;
+                let may_reboot = may_reboot(self.run_mut(), &entry);
+                let skipped = self.set_step(name, Step::Skipped);
+                skipped.failure = entry.failure;
+                if may_reboot {
+                    skipped.boot_id = entry.boot_id;
+                }
                 continue;
             }
             let is_drained = self.state.host(name).is_some_and(is_drained);
@@ -284,6 +292,17 @@ impl Tx<'_> {
             Err(fault) => self.forget_commands().then_some(()).ok_or(fault)?,
         }
         Ok(self.run_response())
+    }
+
+    /// Stops waiting for the commands of the last run, which has ended. Returns whether it had any.
+    fn forget_commands(&mut self) -> bool {
+        let has_commands = self.state.has_maintenance_orders();
+        if has_commands {
+            for entry in &mut self.run_mut().hosts {
+                entry.order = None;
+            }
+        }
+        has_commands
     }
 
     /// Ends the run of a restored backup, whose hosts may have been maintained since.

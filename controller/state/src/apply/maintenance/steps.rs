@@ -13,6 +13,7 @@ use drover_proto::{ApiError, Code, text};
 use crate::apply::{Applied, Tx, applied, bounded, reason};
 use crate::hosts::{drain_phase, id_changed};
 use crate::maintenance::health::{check_offers, may_give_back, offers};
+use crate::maintenance::reboots::boot_id;
 use crate::maintenance::rotation::can_rotate;
 use crate::maintenance::safety::{
     check_drained, check_may_drain, check_no_other_out, check_own_cordon, has_room_for, is_left_by_run,
@@ -22,10 +23,6 @@ use crate::state::{State, epoch_of, host_of, spec_of};
 
 fn outdated() -> ApiError {
     ApiError::new(Code::Changed, "the maintenance run has changed in the meantime")
-}
-
-pub(super) fn boot_id(host: &Host) -> &str {
-    host.spec.as_ref().map_or("", |spec| spec.boot_id.as_str())
 }
 
 fn runs(vm: &&Vm) -> bool {
@@ -110,7 +107,7 @@ impl Tx<'_> {
         if !self
             .state
             .host(name)
-            .is_some_and(|host| may_give_back(self.state, entry, host))
+            .is_some_and(|host| may_give_back(self.state, entry, host, self.now_ms))
         {
             return Err(outdated());
         }
@@ -234,6 +231,7 @@ impl Tx<'_> {
         if !host.is_reachable() || drain_phase(host) == DrainPhase::Moving {
             return Err(outdated());
         }
+        self.state.check_no_late_reboot(name, self.now_ms)?;
         let rotates =
             (self.state.known_maintenance()?.options.as_ref()).is_some_and(|options| options.rotate);
         if rotates && is_left_by_run(host) {

@@ -121,6 +121,17 @@ fn host_that_was_just_told_to_reboot_gets_no_vms_even_after_an_abort() {
 }
 
 #[test]
+fn new_run_can_replace_one_whose_host_has_not_returned() {
+    let mut site = site_with_run(Some(Mishap::NeverReturns));
+    site.until(|site| !site.c.state.host_is_up("host1"));
+    site.c.ok(pause());
+    let mut start = site.start_command(options(|options| options.skip = names(&["host1"])));
+    start.asked.as_mut().unwrap().anew = true;
+    site.c.ok(Kind::StartMaintenance(start));
+    assert_eq!(site.run().number, 2);
+}
+
+#[test]
 fn removed_host_is_skipped() {
     let mut site = Site::new(3, 0);
     site.mishaps.insert("host1".into(), Mishap::NeverReturns);

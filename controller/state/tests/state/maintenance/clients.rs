@@ -230,6 +230,32 @@ fn abort_after_a_command_holds_its_host_for_a_minute_or_a_longer_time_to_settle(
 }
 
 #[test]
+fn host_is_skipped_only_after_its_command_and_then_gets_no_vms_for_a_minute() {
+    let mut site = site_at_command();
+    assert_eq!(site.c.refused(resume(&["host1"])), Code::Maintenance);
+    site.c.ok(result_for(&site, "host1", false));
+    site.c.ok(resume(&["host1"]));
+    site.c.now_ms += 58_000;
+    assert_eq!(site.c.refused(restore_host("host1")), Code::Maintenance);
+    site.c.now_ms += 2_000;
+    site.c.ok(restore_host("host1"));
+}
+
+#[test]
+fn run_that_replaces_another_refills_a_host_only_after_the_reboot_of_that_one_is_overdue() {
+    let mut site = site_at_command();
+    site.c.ok(result_for(&site, "host1", false));
+    site.c.ok(abort_run());
+    let aborted_ms = site.c.now_ms;
+    site.c.ok(start_by(&site, ("second", "other"), "", true));
+    site.until_step("host1", Step::Updating);
+    site.c.ok(result_for(&site, "host1", false));
+    site.until(|site| site.step("host1") >= Step::Refilling);
+    assert!(site.c.now_ms - aborted_ms >= 60_000);
+    site.until_step("host1", Step::Done);
+}
+
+#[test]
 fn aborted_run_keeps_vms_off_a_host_until_its_command_has_ended_and_settled() {
     for failed in [false, true] {
         let mut site = site_at_command();

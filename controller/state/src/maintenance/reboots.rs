@@ -1,16 +1,19 @@
 //! Keeps VMs off a host that a run may still reboot, also after the run has ended.
 //!
 //! An abort does not end a client's command. So the command's order stays in the ended run until the client reports its result.
+//! A skipped host keeps its boot ID in the run only if it may still reboot.
 
-use drover_proto::v1::{MaintenanceHost, MaintenanceRun, MaintenanceState, MaintenanceStep as Step};
+use drover_proto::v1::{Host, MaintenanceHost, MaintenanceRun, MaintenanceState, MaintenanceStep as Step};
 use drover_proto::{ApiError, Code};
 
-use super::steps::boot_id;
-use crate::apply::Tx;
 use crate::state::State;
 
 /// Time within which a host that was told to reboot begins to shut down, in ms. From then on, it drains itself.
 const REBOOT_START_MS: u64 = 60_000;
+
+pub(crate) fn boot_id(host: &Host) -> &str {
+    host.spec.as_ref().map_or("", |spec| spec.boot_id.as_str())
+}
 
 /// Whether the host has an order that it, or the run's client, may be carrying out.
 fn has_live_order(run: &MaintenanceRun, entry: &MaintenanceHost) -> bool {
@@ -20,7 +23,16 @@ fn has_live_order(run: &MaintenanceRun, entry: &MaintenanceHost) -> bool {
 }
 
 fn awaits_reboot(entry: &MaintenanceHost) -> bool {
-    entry.step() == Step::Rebooting && entry.failure.is_none()
+    match entry.step() {
+        Step::Rebooting => entry.failure.is_none(),
+        Step::Skipped => !entry.boot_id.is_empty(),
+        _ => false,
+    }
+}
+
+/// Whether the host may reboot although the run leaves it now.
+pub(crate) fn may_reboot(run: &MaintenanceRun, entry: &MaintenanceHost) -> bool {
+    awaits_reboot(entry) || (run.exec && has_live_order(run, entry))
 }
 
 /// Whether an unfinished run is updating or rebooting the host, or does so next.
@@ -44,7 +56,7 @@ impl State {
     }
 
     /// Refuses a new run while the last one may still reboot a host, unless the new one `replaces` it on that host.
-    pub(super) fn check_no_reboot_pending(
+    pub(crate) fn check_no_reboot_pending(
         &self,
         now_ms: u64,
         replaces: impl Fn(&str) -> bool,
@@ -63,6 +75,42 @@ impl State {
         })
     }
 
+    /// Refuses to give a host VMs that a run may reboot, or has just told to reboot.
+    pub(crate) fn check_may_refill(&self, name: &str, now_ms: u64) -> Result<(), ApiError> {
+        let run = self.unfinished_maintenance();
+        if let Some(run) = run.filter(|run| run.host(name).is_some_and(|entry| is_being_updated(run, entry)))
+        {
+            let message = format!(
+                "maintenance run {} is updating {name}, and may reboot it; wait for that, or run `ctl maintenance abort`",
+                run.number
+            );
+            return Err(ApiError::new(Code::Maintenance, message).field("name"));
+        }
+        (self.check_no_late_reboot(name, now_ms)).map_err(|fault| fault.field("name"))
+    }
+
+    /// Refuses while a host may still reboot for a run that has ended, or has skipped it.
+    pub(crate) fn check_no_late_reboot(&self, name: &str, now_ms: u64) -> Result<(), ApiError> {
+        let entries = (self.maintenance_runs()).filter_map(|run| Some((run, run.host(name)?)));
+        let mut left = entries.filter(|(run, entry)| !run.is_unfinished() || entry.step() == Step::Skipped);
+        left.try_for_each(|(run, entry)| {
+            self.check_reboot_is_overdue(run, entry, now_ms)?;
+            self.check_command_has_ended(run, entry, now_ms)
+        })
+    }
+
+    /// Refuses to skip a host that is up while its command may be running, because the run would not learn of its end.
+    pub(crate) fn check_may_skip(&self, names: &[String], now_ms: u64) -> Result<(), ApiError> {
+        let run = self.unfinished_maintenance();
+        let entries = run
+            .into_iter()
+            .flat_map(|run| run.hosts.iter().map(move |entry| (run, entry)));
+        entries
+            .filter(|(_, entry)| names.contains(&entry.host) && self.host_is_reachable(&entry.host))
+            .try_for_each(|(run, entry)| self.check_command_has_ended(run, entry, now_ms))
+            .map_err(|fault| fault.field("skip"))
+    }
+
     fn check_command_has_ended(
         &self,
         run: &MaintenanceRun,
@@ -71,7 +119,7 @@ impl State {
     ) -> Result<(), ApiError> {
         let limit_ms = run.options.as_ref().map_or(0, |options| options.timeout_ms);
         let is_killed = now_ms >= entry.step_since_ms.saturating_add(limit_ms);
-        if !has_live_order(run, entry) || is_killed || self.has_rebooted(entry) {
+        if !run.exec || !has_live_order(run, entry) || is_killed || self.has_rebooted(entry) {
             return Ok(());
         }
         let message = format!(
@@ -91,8 +139,11 @@ impl State {
         now_ms: u64,
     ) -> Result<(), ApiError> {
         let settle_ms = (run.options.as_ref().filter(|_| run.exec)).and_then(|options| options.settle_ms);
-        // A command's result can arrive after the run has ended.
-        let since_ms = run.changed_ms.max(entry.step_since_ms);
+        let since_ms = match entry.step() {
+            Step::Skipped => entry.step_since_ms,
+            // A command's result can arrive after the run has ended.
+            _ => run.changed_ms.max(entry.step_since_ms),
+        };
         let until_ms = since_ms.saturating_add(REBOOT_START_MS.max(settle_ms.unwrap_or(0)));
         if !awaits_reboot(entry) || now_ms >= until_ms || self.has_rebooted(entry) {
             return Ok(());
@@ -108,43 +159,5 @@ impl State {
 
     fn has_rebooted(&self, entry: &MaintenanceHost) -> bool {
         (self.host(&entry.host)).is_none_or(|host| boot_id(host) != entry.boot_id)
-    }
-}
-
-impl Tx<'_> {
-    /// Refuses to give a host VMs that a run may reboot, or has just told to reboot.
-    pub(in crate::apply) fn check_may_refill(&self, name: &str) -> Result<(), ApiError> {
-        let mut entries = (self.state.maintenance_runs()).filter_map(|run| Some((run, run.host(name)?)));
-        let checked = entries.try_for_each(|(run, entry)| self.check_run_spares(run, entry));
-        checked.map_err(|fault| fault.field("name"))
-    }
-
-    fn check_run_spares(&self, run: &MaintenanceRun, entry: &MaintenanceHost) -> Result<(), ApiError> {
-        if !run.is_unfinished() {
-            // The leader refills a host only for a later run, which has waited for this one or was asked to replace it.
-            if self.caller != "leader" {
-                self.state.check_reboot_is_overdue(run, entry, self.now_ms)?;
-            }
-            return self.state.check_command_has_ended(run, entry, self.now_ms);
-        }
-        if !is_being_updated(run, entry) {
-            return Ok(());
-        }
-        let message = format!(
-            "maintenance run {} is updating {}, and may reboot it; wait for that, or run `ctl maintenance abort`",
-            run.number, entry.host
-        );
-        Err(ApiError::new(Code::Maintenance, message))
-    }
-
-    /// Stops waiting for the commands of the last run, which has ended. Returns whether it had any.
-    pub(super) fn forget_commands(&mut self) -> bool {
-        let has_commands = self.state.has_maintenance_orders();
-        if has_commands {
-            for entry in &mut self.run_mut().hosts {
-                entry.order = None;
-            }
-        }
-        has_commands
     }
 }
