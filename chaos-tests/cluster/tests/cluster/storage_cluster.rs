@@ -183,8 +183,22 @@ impl StorageCluster {
 
     /// Writes `pattern(seed)` to a volume that no VM runs with.
     pub(super) fn write(&self, volume: &str, at_mib: u64, seed: u64) {
+        self.write_bytes(volume, at_mib, &pattern(seed));
+    }
+
+    /// Like [`Self::write`], with a MiB that does not compress.
+    pub(super) fn write_noise(&self, volume: &str, at_mib: u64, seed: u64) {
+        let mut noise = pattern(seed);
+        blake3::Hasher::new()
+            .update(&noise)
+            .finalize_xof()
+            .fill(&mut noise);
+        self.write_bytes(volume, at_mib, &noise);
+    }
+
+    fn write_bytes(&self, volume: &str, at_mib: u64, bytes: &[u8]) {
         let file = File::options().write(true).open(self.file(volume));
-        let written = file.and_then(|file| file.write_all_at(&pattern(seed), at_mib * MIB));
+        let written = file.and_then(|file| file.write_all_at(bytes, at_mib * MIB));
         written.unwrap_or_else(|error| panic!("writing to {volume}: {error}"));
     }
 

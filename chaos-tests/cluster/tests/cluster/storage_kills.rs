@@ -54,7 +54,8 @@ fn create_vm(cluster: &StorageCluster, vm: &str, mib: u64) -> u64 {
     cluster.create_disk(&first, &local_pool(0), mib, 1);
     cluster.create_disk(&second, &local_pool(0), SMALL_MIB, 2);
     for at in 2..mib {
-        cluster.write(&first, at, at);
+        // The bytes on the link then show how much was sent again.
+        cluster.write_noise(&first, at, at);
     }
     cluster.create_vm(vm, &[&first, &second]);
     cluster.run_once(vm, 0)

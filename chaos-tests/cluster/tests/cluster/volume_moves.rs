@@ -8,6 +8,7 @@ use drover_chaos_cluster::points::{AFTER_IMPORT, BEFORE_IMPORT};
 use drover_proto::pool_mark::{MARK_FILE, Mark};
 use drover_proto::v1::VmState;
 
+use super::storage_cluster::{Layout, MIB, StorageCluster, local_pool};
 use super::volumes::{acknowledged, with_volume};
 use super::*;
 
@@ -149,4 +150,27 @@ fn a_copy_that_a_start_has_overtaken_never_counts() {
     run_once(&cluster, Some(written));
     let failure = cluster.client.volumes().unwrap().remove(0).move_failure.unwrap();
     assert_eq!(failure.message, format!("VM {VM} was started"));
+}
+
+#[test]
+fn a_volume_crosses_a_slow_link_compressed_and_arrives_unchanged() {
+    const SIZE_MIB: u64 = 64;
+    let Some(cluster) = StorageCluster::without_guests_or_skip(Layout::Local) else {
+        return;
+    };
+    cluster.create_disk("data", &local_pool(0), SIZE_MIB, 1);
+    for at in 2..SIZE_MIB {
+        match at % 8 {
+            0 => cluster.write_noise("data", at, at),
+            _ => cluster.write("data", at, at),
+        }
+    }
+    let content = cluster.content("data");
+    cluster.shape_host(0, 50);
+    let sent = || cluster.bytes_sent_by_host(0).expect("the link counts");
+    let before = sent();
+    cluster.run(&format!("volume move data --pool {}", local_pool(1)));
+    let sent_mib = (sent() - before) / MIB;
+    assert!(sent_mib < SIZE_MIB / 2, "{sent_mib} of {SIZE_MIB} MiB were sent");
+    assert!(cluster.content("data") == content, "the data has changed");
 }
