@@ -109,8 +109,12 @@ impl Configuration {
     /// Why a trial would only repeat that of another configuration, if it would.
     pub fn redundant(&self, workload: &Workload) -> Option<String> {
         let for_rewritten_pages = self.has(AUTO_CONVERGE) || self.has(XBZRLE);
-        (for_rewritten_pages && (workload.activity == Activity::Idle || workload.image.is_some()))
-            .then(|| "no effect on a guest that writes little".to_owned())
+        let writes_little = match workload.activity {
+            Activity::Idle => true,
+            Activity::Paced => workload.image.is_some(),
+            Activity::FlatOut => false,
+        };
+        (for_rewritten_pages && writes_little).then(|| "no effect on a guest that writes little".to_owned())
     }
 
     /// The arguments of `migrate-set-capabilities` that switch its capabilities on or off.

@@ -10,7 +10,7 @@ use crate::configuration::{self, Configuration};
 use crate::forecast::History;
 use crate::host::{self, CpuTimes, Host};
 use crate::interleave::Race;
-use crate::options::ClusterOptions;
+use crate::options::{ClusterOptions, with_baseline};
 use crate::peer::Peer;
 use crate::qemu::{self, Launcher};
 use crate::report::{Report, Skipped};
@@ -192,7 +192,7 @@ fn run(arguments: &Arguments, peer: Option<&Peer>, workloads: &[Workload]) -> Re
     }
     let cluster = start_cluster(arguments, &arguments.cluster.setup(settings()), workloads)?;
     let baseline = (arguments.baseline.as_ref())
-        .map(|binaries| arguments.cluster.setup_of_baseline(settings(), binaries))
+        .map(|binaries| with_baseline(arguments.cluster.setup(settings()), binaries))
         .map(|setup| start_cluster(arguments, &setup, workloads))
         .transpose()?;
     let began = CpuTimes::now();

@@ -56,16 +56,6 @@ impl ClusterOptions {
         }
     }
 
-    /// Like [`Self::setup`], for the programs of a release in the folder `baseline`.
-    pub fn setup_of_baseline(&self, settings: Settings, baseline: &Path) -> Setup {
-        Setup {
-            binaries: baseline.to_owned(),
-            // Released agents would pass a raised priority on to their guests.
-            raises_priority: false,
-            ..self.setup(settings)
-        }
-    }
-
     /// Writes the figures, if there is to be a file of them.
     pub fn write_figures(&self, report: &impl Serialize) -> Result<()> {
         let json = serde_json::to_string_pretty(report).context("writing the figures as JSON")?;
@@ -75,5 +65,15 @@ impl ClusterOptions {
     fn write(&self, text: &str) -> Result<()> {
         let Some(file) = &self.json else { return Ok(()) };
         std::fs::write(file, text).with_context(|| format!("--json {}", file.display()))
+    }
+}
+
+/// `setup` with the programs of a release in the folder `baseline`.
+pub fn with_baseline(setup: Setup, baseline: &Path) -> Setup {
+    Setup {
+        binaries: baseline.to_owned(),
+        // Released agents would pass a raised priority on to their guests.
+        raises_priority: false,
+        ..setup
     }
 }

@@ -123,13 +123,15 @@ pub fn by_qemu(setup: &Setup, peer: &Peer) -> Result<Vec<Drained>> {
             let next = || waiting.lock().expect("no holder of this lock panics").next();
             std::iter::from_fn(next).try_for_each(|vm| vm.move_at_once(configuration))
         };
-        measure(cluster, format!("QEMU, {at_once} at a time"), || {
+        let drained = measure(cluster, format!("QEMU, {at_once} at a time"), || {
             std::thread::scope(|scope| {
                 let movers: Vec<_> = (0..at_once).map(|_| scope.spawn(move_some)).collect();
                 (movers.into_iter())
                     .try_for_each(|mover| mover.join().map_err(|_| anyhow!("a mover panicked"))?)
             })
-        })
+        })?;
+        vms.iter_mut().try_for_each(Guest::catch_up)?;
+        Ok(drained)
     };
     CONCURRENCIES.into_iter().map(drain).collect()
 }

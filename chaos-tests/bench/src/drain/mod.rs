@@ -15,7 +15,7 @@ use drover_state::State;
 use serde::Serialize;
 
 use crate::many::{millis, to_error, vm_name};
-use crate::options::ClusterOptions;
+use crate::options::{ClusterOptions, with_baseline};
 use crate::peer::Peer;
 use crate::prefault::touch_memory;
 use crate::records::{place_vm, register_host};
@@ -105,7 +105,7 @@ pub fn bench(arguments: &Arguments) -> Result<()> {
             let mut drains = vec![limited::by_drover(&options.setup(settings()), "ours")?];
             if let Some(baseline) = &arguments.baseline {
                 drains.push(limited::by_drover(
-                    &options.setup_of_baseline(settings(), baseline),
+                    &with_baseline(options.setup(settings()), baseline),
                     "baseline",
                 )?);
             }

@@ -24,6 +24,7 @@ use super::scene::{self, HEARTBEAT_MS, LEASE_MS, SHORT_LEASE_MS};
 use super::{Arguments, median, on_own_thread};
 use crate::POLL_INTERVAL;
 use crate::many::{millis, to_error};
+use crate::options::with_baseline;
 
 const TIMEOUT: Duration = Duration::from_secs(120);
 const NS_PER_MS: u64 = 1_000_000;
@@ -112,8 +113,7 @@ fn mean_and_error(values: &[f64]) -> (f64, Option<f64>) {
 fn prepare(arguments: &Arguments, rule: Rule) -> Result<(Cluster, Vec<VmmSample>)> {
     let mut setup = scene::setup(&arguments.cluster, false);
     if let (Rule::WithoutWitnesses, Some(baseline)) = (rule, &arguments.baseline) {
-        // Released agents would pass a raised priority on to their guests.
-        (setup.binaries, setup.raises_priority) = (baseline.clone(), false);
+        setup = with_baseline(setup, baseline);
     }
     let mut cluster = Cluster::without_hosts(&setup)?;
     if rule == Rule::WithoutWitnesses && arguments.baseline.is_none() {

@@ -16,7 +16,7 @@ use super::updates::{EXEC, UpdateProgram, UpdateService};
 use crate::POLL_INTERVAL;
 use crate::failover::scene;
 use crate::many::{millis, to_error, vm_name};
-use crate::options::ClusterOptions;
+use crate::options::{ClusterOptions, with_baseline};
 
 const VMS_PER_HOST: usize = 4;
 const RUN_TIMEOUT: Duration = Duration::from_secs(300);
@@ -53,8 +53,7 @@ impl Mode<'_> {
 pub fn measure(options: &ClusterOptions, mode: Mode<'_>) -> Result<Figures> {
     let mut setup = scene::setup(options, false);
     if let Mode::Exec(baseline) = mode {
-        // Released agents would pass a raised priority on to their guests.
-        (setup.binaries, setup.raises_priority) = (baseline.to_owned(), false);
+        setup = with_baseline(setup, baseline);
     }
     let mut cluster = Cluster::without_hosts(&setup)?;
     let (mut programs, mut services) = (Vec::new(), Vec::new());
