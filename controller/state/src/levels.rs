@@ -380,6 +380,9 @@ pub const IGNORED_SHUTDOWNS: u32 = 5;
 /// After maintenance a VM returns to the first host that it has left, also after a shutdown, unless a user has placed it since.
 pub const LATER_DECISIONS: u32 = 5;
 
+/// A migration's plan has the rate of the last migration between its hosts.
+pub const LINK_RATES: u32 = 5;
+
 /// The level that a controller needs to apply the command: the highest of its kind, its fields and their values.
 pub fn level_of(kind: &Kind) -> u32 {
     let of_values = match kind {

@@ -64,7 +64,7 @@ pub use firewall::host_problem as firewall_problem;
 pub use firewall::lists::FirewallReader;
 pub use hosts::identity::{check_host_ids, check_takeover};
 pub use hosts::{check_not_switching_off, drain_phase, has_pool, id_changed, is_own_drain};
-pub use migrations::recent_times::round_trip_us;
+pub use migrations::recent_times::{round_trip_us, transfer_rate};
 pub use networks::forwards::port_in_use;
 pub use notifications::targets::{checked_target, shown_target};
 pub use operations::{Operation, ProgressSource, operation_not_found};

@@ -20,7 +20,6 @@ use crate::codec::{
 };
 use crate::control::Control;
 use crate::convergence::Intent;
-use crate::encode::budget::QueueGauge;
 use crate::encode::selector::CompressionMode;
 use crate::meter;
 use crate::rate_limiter::RateLimiter;
@@ -61,8 +60,6 @@ pub struct DiskSender<'a, S> {
     buffers: Buffers,
     /// `None`: nothing is compressed.
     packers: Option<Arc<Packers>>,
-    gauge: QueueGauge,
-    origin: Instant,
     /// The batch that is being filled: its extents, their data, and the size of its buffers.
     extents: Vec<Extent>,
     pieces: Vec<Piece>,
@@ -95,8 +92,6 @@ impl<'a, S: Stream> DiskSender<'a, S> {
             rate_limiter: control.rate_limiter(Intent::from_options(&params.options).bandwidth),
             buffers: Buffers::default(),
             packers: compresses.then(|| Arc::new(Packers::new(mode, processors()))),
-            gauge: QueueGauge::default(),
-            origin: Instant::now(),
             extents: Vec::new(),
             pieces: Vec::new(),
             batch_bytes: 0,
@@ -105,6 +100,8 @@ impl<'a, S: Stream> DiskSender<'a, S> {
             meter: None,
             sent_bytes: 0,
         };
+        let earlier_rate = Some(params.options.link_bytes_per_s).filter(|rate| *rate > 0);
+        sender.stream.observe_queue().assume(earlier_rate);
         with_window(|reads| {
             let copied = sender.send_until_first(reads, &params.migration, memory_bytes);
             copied.map_err(|error| sender.fail(error))
@@ -312,13 +309,7 @@ impl<'a, S: Stream> DiskSender<'a, S> {
 
     /// For how long a piece of `bytes` may be compressed.
     fn budget(&mut self, bytes: usize) -> Duration {
-        self.observe_queue();
-        self.gauge.budget(bytes).max(self.rate_limiter.backlog())
-    }
-
-    fn observe_queue(&mut self) {
-        let queue = self.stream.send_queue().unwrap_or_default();
-        self.gauge.observe(self.origin.elapsed(), queue);
+        (self.stream.observe_queue().budget(bytes)).max(self.rate_limiter.backlog())
     }
 
     fn add_to_batch(&mut self, mut piece: Piece) -> Result<(), StreamError> {
@@ -352,7 +343,7 @@ impl<'a, S: Stream> DiskSender<'a, S> {
             self.check_wanted()?;
         }
         if self.packers.is_some() {
-            self.observe_queue();
+            self.stream.observe_queue();
         }
         let extents = std::mem::take(&mut self.extents);
         let (batch, mut frame) = (message(DiskBody::Extents(Extents { extents })), Vec::new());

@@ -30,12 +30,21 @@ pub struct QueueGauge {
     busy_since: Option<(Duration, u64)>,
     /// The connection's rate while the link was busy, in bytes per second.
     rate: Option<u64>,
+    /// Whether that rate is only the assumed one.
+    is_assumed: bool,
     widest_window: u64,
     /// The bytes that wait for the link.
     waiting: u64,
 }
 
 impl QueueGauge {
+    /// Assumes `rate`, in bytes per second, unless the gauge has one. Like a measured one, it rises while there is no queue.
+    pub fn assume(&mut self, rate: Option<u64>) {
+        if self.rate.is_none() {
+            (self.rate, self.is_assumed) = (rate, true);
+        }
+    }
+
     /// Takes the state of the queue at the monotonic time `now`. Call it before each write too, or the time in which the
     /// link was idle would lower the rate.
     pub fn observe(&mut self, now: Duration, queue: SendQueue) {
@@ -57,8 +66,8 @@ impl QueueGauge {
         if took >= INTERVAL_MIN && bytes > 0 {
             let seen = rate(bytes, took);
             // Start anew after a long time without a queue.
-            let known = self.rate.filter(|known| known / 4 < seen).unwrap_or(seen);
-            self.rate = Some(known - known / 4 + seen / 4);
+            let known = self.rate().filter(|known| known / 4 < seen).unwrap_or(seen);
+            (self.rate, self.is_assumed) = (Some(known - known / 4 + seen / 4), false);
             self.busy_since = Some((now, queue.acknowledged));
         }
     }
@@ -72,7 +81,7 @@ impl QueueGauge {
 
     /// The connection's rate in bytes per second, if the link has been its limit.
     pub fn rate(&self) -> Option<u64> {
-        self.rate
+        self.rate.filter(|_| !self.is_assumed)
     }
 }
 

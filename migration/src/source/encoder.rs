@@ -37,6 +37,8 @@ pub(super) fn offered_features(mode: CompressionMode) -> u32 {
 pub(super) struct Encoder {
     mode: CompressionMode,
     streams: u32,
+    /// The rate of the last migration over this link, in bytes per second; 0 if unknown.
+    earlier_rate: u64,
     cache: Cache,
     deltas: AtomicBool,
     /// Number of resent pages that were found in the cache, and of those that became deltas.
@@ -57,6 +59,7 @@ impl Encoder {
         Self {
             mode: if is_readable { mode } else { CompressionMode::Off },
             streams,
+            earlier_rate: 0,
             cache: Cache::new(BYTES_MAX.saturating_sub(stream_bytes).min(CACHE_BYTES_MAX)),
             deltas: AtomicBool::new(false),
             known: AtomicU64::new(0),
@@ -69,6 +72,19 @@ impl Encoder {
     /// Creates an encoder that uses neither compression nor deltas.
     pub fn uncompressed() -> Self {
         Self::new(CompressionMode::Off, 0, 1)
+    }
+
+    /// Begins with the `rate` of the last migration over this link, in bytes per second; 0 if unknown.
+    pub fn with_earlier_rate(self, rate: u64) -> Self {
+        Self {
+            earlier_rate: rate,
+            ..self
+        }
+    }
+
+    /// The rate that a stream assumes until it has measured its own, in bytes per second.
+    pub fn assumed_rate(&self) -> Option<u64> {
+        Some(self.earlier_rate / u64::from(self.streams)).filter(|rate| *rate > 0)
     }
 
     /// The requested mode, as far as the target supports it.

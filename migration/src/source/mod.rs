@@ -346,7 +346,8 @@ impl<'env, S: Stream + 'env> Driver<'_, 'env, S> {
             Action::Receive => return Some(self.receive().unwrap_or_else(Event::from)),
             Action::Encode { features, streams } => {
                 let mode = CompressionMode::of_option(self.options.compression);
-                (self.pool).set_encoder(Encoder::new(mode, features, streams.min(self.tuner.active())));
+                let encoder = Encoder::new(mode, features, streams.min(self.tuner.active()));
+                (self.pool).set_encoder(encoder.with_earlier_rate(self.options.link_bytes_per_s));
             }
             Action::OpenStreams { count, token } => {
                 let opened = self.open_streams(count, &token);

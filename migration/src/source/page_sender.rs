@@ -102,8 +102,13 @@ impl PageSender {
         let mut locked = lock(stream);
         locked.stats.set_queued(pages);
         let budget = match mode {
-            CompressionMode::Auto if job.capped => locked.budget(bytes).max(sending.rate_limiter.backlog()),
-            CompressionMode::Auto => locked.budget(bytes),
+            CompressionMode::Auto => {
+                let budget = locked.budget(bytes, sending.encoder.assumed_rate());
+                match job.capped {
+                    true => budget.max(sending.rate_limiter.backlog()),
+                    false => budget,
+                }
+            }
             CompressionMode::Off | CompressionMode::Always(_) => Duration::ZERO,
         };
         // No page lists in a post-copy: the guest is running, so each page must be verified before it is placed.
@@ -124,7 +129,7 @@ impl PageSender {
         }
         let mut locked = lock(stream);
         if mode == CompressionMode::Auto {
-            locked.observe_queue();
+            locked.framed.observe_queue();
         }
         self.write(job, &mut locked, sending, allows_list, borrowed)
     }

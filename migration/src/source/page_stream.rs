@@ -1,12 +1,11 @@
 //! A stream that carries pages. Several workers may share it, each holding it while it writes the frames of one batch.
 
 use std::io::IoSlice;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use super::stream_stats::StreamStats;
 use crate::bandwidth;
 use crate::codec::{Message, StreamEnd};
-use crate::encode::budget::QueueGauge;
 use crate::transport::{FramedStream, Stream, StreamError};
 
 /// A stream with its measurements.
@@ -17,8 +16,6 @@ pub(super) struct PageStream<'c, S> {
     pub without_crc: bool,
     /// Whether the stream may carry `PageList` frames.
     pub page_lists: bool,
-    gauge: QueueGauge,
-    origin: Instant,
     /// The number of its workers, and of those that have ended the round.
     workers: u32,
     ended: u32,
@@ -32,8 +29,6 @@ impl<'c, S: Stream> PageStream<'c, S> {
             stats,
             without_crc: false,
             page_lists: false,
-            gauge: QueueGauge::default(),
-            origin: Instant::now(),
             workers: 1,
             ended: 0,
         }
@@ -49,21 +44,16 @@ impl<'c, S: Stream> PageStream<'c, S> {
         }
     }
 
-    /// For how long a batch of `bytes` may be compressed.
-    pub fn budget(&mut self, bytes: usize) -> Duration {
-        self.observe_queue();
-        self.gauge.budget(bytes)
-    }
-
-    /// See [`QueueGauge::observe`].
-    pub fn observe_queue(&mut self) {
-        let queue = self.framed.send_queue().unwrap_or_default();
-        self.gauge.observe(self.origin.elapsed(), queue);
+    /// For how long a batch of `bytes` may be compressed. The stream's rate is `assumed` until it has been measured.
+    pub fn budget(&mut self, bytes: usize, assumed: Option<u64>) -> Duration {
+        let gauge = self.framed.observe_queue();
+        gauge.assume(assumed);
+        gauge.budget(bytes)
     }
 
     /// The time that the link needs for `bytes`; 0 if it has never been the limit.
     pub fn link_time(&self, bytes: u64) -> Duration {
-        (self.gauge.rate()).map_or(Duration::ZERO, |rate| bandwidth::time(bytes, rate))
+        (self.framed.link_rate()).map_or(Duration::ZERO, |rate| bandwidth::time(bytes, rate))
     }
 
     /// Writes a frame with `pages` pages.

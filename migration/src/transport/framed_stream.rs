@@ -9,7 +9,7 @@ use super::wakeup::{self, Wakeup};
 use super::{POLL_INTERVAL, PeerTimeout, Stream, failure, is_timeout};
 use crate::codec::{self, Frame, HEADER_BYTES, Kind, Message, bad_frame};
 use crate::control::Control;
-use crate::encode::budget::SendQueue;
+use crate::encode::budget::QueueGauge;
 
 /// Time limit for the final message with the reason; the peer may be gone.
 const FINAL_MESSAGE_TIMEOUT: Duration = Duration::from_secs(1);
@@ -67,6 +67,8 @@ pub struct FramedStream<'c, S> {
     send_buffer: Vec<u8>,
     /// The last progress of a wait that spans several calls of [`FramedStream::receive_or_wake`].
     waiting: Option<LastProgress>,
+    gauge: QueueGauge,
+    created: Instant,
 }
 
 /// Time limit of a call, and whether its monitor can interrupt it.
@@ -113,6 +115,8 @@ impl<'c, S: Stream> FramedStream<'c, S> {
             incomplete_frame: false,
             send_buffer: Vec::new(),
             waiting: None,
+            gauge: QueueGauge::default(),
+            created: Instant::now(),
         })
     }
 
@@ -369,9 +373,16 @@ impl<'c, S: Stream> FramedStream<'c, S> {
         }
     }
 
-    /// See [`Stream::send_queue`].
-    pub(crate) fn send_queue(&self) -> Option<SendQueue> {
-        self.stream.send_queue()
+    /// Shows the kernel's queue to the connection's gauge, and returns that. See [`QueueGauge::observe`].
+    pub(crate) fn observe_queue(&mut self) -> &mut QueueGauge {
+        let queue = self.stream.send_queue().unwrap_or_default();
+        self.gauge.observe(self.created.elapsed(), queue);
+        &mut self.gauge
+    }
+
+    /// See [`QueueGauge::rate`].
+    pub(crate) fn link_rate(&self) -> Option<u64> {
+        self.gauge.rate()
     }
 
     /// Number of written bytes that the peer's host has not acknowledged, and whether it differs from `before`, which

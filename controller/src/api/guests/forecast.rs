@@ -21,7 +21,7 @@ use drover_state::former_limits::FormerLimits;
 use drover_state::host_bandwidth::share_if_planned;
 use drover_state::migration_policy::effective_policy;
 use drover_state::preflight::{Preflight, preflight};
-use drover_state::{State, epoch_of, host_of, round_trip_us};
+use drover_state::{State, epoch_of, host_of, round_trip_us, transfer_rate};
 use tokio::time::timeout;
 
 use super::console::{AGENT_TIMEOUT, agent, agent_answer, locate_vm};
@@ -31,10 +31,6 @@ use crate::api::calls::on_leader::Call;
 pub(crate) const FORECAST_TIMEOUT: Duration = Duration::from_millis(1_500);
 /// Number of recent receipts from which the bandwidth is computed.
 const RECEIPTS: usize = 3;
-/// Minimum bytes sent for a receipt to count. Smaller migrations measure latency rather than bandwidth.
-const RECEIPT_BYTES_MIN: u64 = 32 << 20;
-/// Maximum ratio of zero pages to sent pages. Above it, the duration reflects the guest's size, not the bandwidth.
-const ZERO_PAGES_PER_PAGE_MAX: u64 = 32;
 
 /// The cached forecast for this migration, without fields that the feature level does not support.
 pub(crate) fn cached_forecast(call: &Call, asked: &MigrateVmRequest) -> Option<Forecast> {
@@ -247,7 +243,7 @@ fn bandwidth_of(receipts: &[&Receipt], plaintext: bool) -> Option<u64> {
     let rates_with = |plaintext: bool| -> Vec<u64> {
         let alike = receipts.iter().filter(|receipt| receipt.plaintext == plaintext);
         alike
-            .filter_map(|receipt| rate_of(receipt))
+            .filter_map(|receipt| transfer_rate(receipt))
             .take(RECEIPTS)
             .collect()
     };
@@ -260,26 +256,6 @@ fn bandwidth_of(receipts: &[&Receipt], plaintext: bool) -> Option<u64> {
     // Drop rates that differ from `newest` by more than half, because they predate a network change.
     rates.retain(|rate| rate.abs_diff(newest) <= newest / 2);
     Some(rates.iter().map(|rate| rate / rates.len() as u64).sum())
-}
-
-/// Transfer rate while pages were sent, in bytes per second. `None` if too few pages were sent.
-fn rate_of(receipt: &Receipt) -> Option<u64> {
-    if receipt.zero_pages / ZERO_PAGES_PER_PAGE_MAX > receipt.pages {
-        return None;
-    }
-    let blackout = receipt.blackout_us.unwrap_or_default();
-    let idle_us = blackout.total.saturating_sub(blackout.last_pages);
-    let copy_ms = receipt.disks.map_or(0, |disks| disks.copy_ms);
-    let took_us = receipt
-        .total_ms
-        .saturating_sub(copy_ms)
-        .saturating_mul(1_000)
-        .saturating_sub(idle_us);
-    // Subtract the round trips, which a forecast adds back, but at most half of the time in case they are overstated.
-    let waited_us = receipt.round_trip_us.saturating_mul(receipt.rounds.into());
-    let took_us = took_us - waited_us.min(took_us / 2);
-    let rate = (u128::from(receipt.bytes) * 1_000_000).checked_div(took_us.into())?;
-    (receipt.bytes >= RECEIPT_BYTES_MIN && rate > 0).then(|| u64::try_from(rate).unwrap_or(u64::MAX))
 }
 
 #[cfg(test)]
@@ -319,8 +295,8 @@ mod tests {
             zero_pages,
             ..Receipt::default()
         };
-        assert_eq!(rate_of(&with_zeros(1 << 20)), Some(256 << 20));
-        assert_eq!(rate_of(&with_zeros(1 << 26)), None);
+        assert_eq!(transfer_rate(&with_zeros(1 << 20)), Some(256 << 20));
+        assert_eq!(transfer_rate(&with_zeros(1 << 26)), None);
     }
 
     #[test]
@@ -332,8 +308,8 @@ mod tests {
             round_trip_us,
             ..Receipt::default()
         };
-        assert_eq!(rate_of(&over(20_000)), Some(500 << 20));
-        assert_eq!(rate_of(&over(u64::MAX)), Some(800 << 20));
+        assert_eq!(transfer_rate(&over(20_000)), Some(500 << 20));
+        assert_eq!(transfer_rate(&over(u64::MAX)), Some(800 << 20));
     }
 
     #[test]

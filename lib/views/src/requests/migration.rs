@@ -83,6 +83,7 @@ impl From<MigrationRequest> for v1::MigrateVmRequest {
             commit_us: 0,
             pause_us: 0,
             state_us: 0,
+            link_bytes_per_s: 0,
         };
         Self {
             request_id: String::new(),

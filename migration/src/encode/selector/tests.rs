@@ -152,6 +152,20 @@ fn queue_of_a_receiver_that_falls_behind_gives_no_budget() {
 }
 
 #[test]
+fn assumed_rate_compresses_the_first_batch_and_yields_to_a_faster_link() {
+    let mut gauge = QueueGauge::default();
+    let level = |gauge: &QueueGauge| Selector::default().choose(BATCH, gauge.budget(BATCH));
+    assert_eq!(level(&gauge), None);
+    gauge.assume(Some(50 * MIB));
+    assert_eq!((level(&gauge), gauge.rate()), (Some(Level::ZSTD), None));
+    for step in 0..20 {
+        gauge.observe(Duration::from_millis(step), SendQueue::default());
+        gauge.assume(Some(50 * MIB));
+    }
+    assert_eq!(level(&gauge), None);
+}
+
+#[test]
 fn worker_that_waits_for_a_processor_uses_no_strong_level() {
     let level_after = |elapsed_us| {
         let mut selector = Selector::default();

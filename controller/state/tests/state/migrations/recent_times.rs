@@ -3,7 +3,7 @@
 use drover_proto::Code;
 use drover_proto::v1::command::Kind;
 use drover_proto::v1::{Blackout, FinishMigration, RaiseFeatureLevel, Receipt};
-use drover_state::levels::ROUTE_TIMES;
+use drover_state::levels::{LINK_RATES, ROUTE_TIMES};
 use drover_state::{State, round_trip_us, rows_visited};
 
 use crate::common::*;
@@ -118,4 +118,30 @@ fn older_feature_level_estimates_from_second_slowest_migration() {
     });
     assert_eq!(commits, [6_500, 6_500, 6_500, 7_500, 40_000]);
     assert_eq!(expected(&c, "host3"), [20_000, 20_000, 40_000]);
+}
+
+#[test]
+fn plan_has_the_rate_of_the_last_long_migration_over_its_link() {
+    for (level, expected) in [(LINK_RATES - 1, [0; 3]), (LINK_RATES, [100, 100, 300])] {
+        let mut c = cluster(level);
+        let moves = [
+            ("host2", 100, "host1"),
+            ("host1", 1, "host2"),
+            ("host2", 300, "host1"),
+        ];
+        let rates_mib_s = moves.map(|(to, mib, next)| {
+            let id = c.copying("vm1", to);
+            c.ok(commit(&id, to, "vm1", c.epoch("vm1") + 1));
+            let receipt = Some(Receipt {
+                total_ms: 1_000,
+                bytes: mib << 20,
+                blackout_us: Some(Blackout::default()),
+                ..Receipt::default()
+            });
+            c.ok(Kind::FinishMigration(FinishMigration { id, receipt }));
+            let planned = c.clone().ok(plan("vm1", next)).migration.unwrap();
+            planned.options.unwrap().link_bytes_per_s >> 20
+        });
+        assert_eq!(rates_mib_s, expected);
+    }
 }
