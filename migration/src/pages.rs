@@ -3,7 +3,7 @@
 /// Size of a page, in bytes. Guest memory is a whole number of pages.
 pub const PAGE_SIZE: usize = 4096;
 /// Number of pages in a huge page of 2 MiB. Huge pages begin at the multiples of this page number.
-pub(crate) const HUGE_PAGE_PAGES: u64 = 512;
+pub const HUGE_PAGE_PAGES: u64 = 512;
 
 /// One region of guest memory; both fields in bytes, multiples of [`PAGE_SIZE`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -10,7 +10,7 @@ use drover_proto::{ApiError, Code};
 
 use crate::convergence::Costs;
 use crate::pages::Run;
-pub use crate::pages::{Layout, PAGE_SIZE, PageSet, Region};
+pub use crate::pages::{HUGE_PAGE_PAGES, Layout, PAGE_SIZE, PageSet, Region};
 use crate::post_copy::{self, PostCopyVm};
 
 /// The VM as the source of a migration. `read_pages` and `known_zero_pages` are called from several threads at the

@@ -1,11 +1,13 @@
 //! Compresses the data of disks on the threads that read it.
 
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use drover_proto::ApiError;
 
 use super::piece::Piece;
+use crate::codec::Extent;
 use crate::encode::packer::Packer;
 use crate::encode::selector::CompressionMode;
 
@@ -17,7 +19,9 @@ const PACKERS_MAX: u32 = 4;
 /// The compressors of one disk connection.
 pub(super) struct Packers {
     mode: CompressionMode,
-    free: Mutex<Vec<Packer>>,
+    packers: Vec<Mutex<Packer>>,
+    /// Counts the pieces that had to wait, so that they spread over the packers.
+    waits: AtomicUsize,
 }
 
 impl Packers {
@@ -26,17 +30,25 @@ impl Packers {
         let count = (processors / 2).clamp(1, PACKERS_MAX);
         Self {
             mode,
-            free: Mutex::new((0..count).map(|_| Packer::default()).collect()),
+            packers: (0..count).map(|_| Mutex::default()).collect(),
+            waits: AtomicUsize::new(0),
         }
     }
 
-    fn free(&self) -> MutexGuard<'_, Vec<Packer>> {
-        self.free.lock().unwrap_or_else(PoisonError::into_inner)
+    /// A free compressor. If all are busy, waits only for a method that the user has chosen.
+    fn take(&self) -> Option<MutexGuard<'_, Packer>> {
+        let free = self.packers.iter().find_map(|packer| packer.try_lock().ok());
+        if free.is_some() || self.mode == CompressionMode::Auto {
+            return free;
+        }
+        let next = &self.packers[self.waits.fetch_add(1, Ordering::Relaxed) % self.packers.len()];
+        Some(next.lock().unwrap_or_else(PoisonError::into_inner))
     }
 
-    /// Compresses the extents of `piece` within `budget`. It stays as it is if all compressors are busy.
+    /// Compresses the extents of `piece` within `budget`.
     pub fn pack(&self, piece: &mut Piece, budget: Duration) -> Result<(), ApiError> {
-        let Some(mut packer) = self.free().pop() else {
+        let is_long = |extent: &Extent| !extent.zero && extent.len >= EXTENT_BYTES_MIN as u64;
+        let Some(mut packer) = piece.extents.iter().any(is_long).then(|| self.take()).flatten() else {
             return Ok(());
         };
         let (mut from, mut filled) = (0, 0);
@@ -63,7 +75,30 @@ impl Packers {
             }
         }
         piece.filled = filled;
-        self.free().push(packer);
         Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::encode::compress::Method;
+
+    #[test]
+    fn only_a_chosen_method_waits_for_a_busy_compressor() {
+        let automatic = Packers::new(CompressionMode::Auto, 2);
+        let busy = automatic.take();
+        assert!(busy.is_some() && automatic.take().is_none());
+
+        let chosen = Packers::new(CompressionMode::Always(Method::Lz4), 2);
+        let busy = chosen.take();
+        std::thread::scope(|scope| {
+            let second = scope.spawn(|| chosen.take().is_some());
+            while chosen.waits.load(Ordering::Relaxed) == 0 && !second.is_finished() {
+                std::thread::yield_now();
+            }
+            drop(busy);
+            assert!(second.join().unwrap());
+        });
     }
 }

@@ -4,6 +4,7 @@ use std::time::{Duration, Instant};
 
 use crate::bandwidth::rate;
 use crate::encode::compress::{Compressor, Method};
+use crate::encode::packer::Packer;
 use crate::encode::selector::CompressionMode;
 use crate::pages::PAGE_SIZE;
 use crate::zero::is_zero;
@@ -50,14 +51,13 @@ impl Packing {
         };
         let contents: Vec<Vec<u8>> = batches.iter().map(without_zeros).collect();
         let all: usize = contents.iter().map(Vec::len).sum();
-        let mut compressor = Compressor::default();
+        let mut packer = Packer::default();
         let measure = |method: Option<Method>| {
             let (mut size, mut took) = (0, Duration::ZERO);
             for content in &contents {
                 let mut out = vec![0; method.map_or(0, |_| Compressor::max_output_size(content.len()))];
                 let began = Instant::now();
-                let packed =
-                    method.and_then(|method| compressor.compress(method.into(), content, &mut out).ok()?);
+                let packed = method.and_then(|method| packer.pack(method.into(), content, &mut out).ok()?);
                 took += began.elapsed();
                 size += packed.unwrap_or(content.len());
             }

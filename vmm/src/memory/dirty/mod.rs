@@ -24,12 +24,12 @@ use std::thread;
 
 use drover_migration::codec::Run;
 use drover_migration::source::processors;
-use drover_migration::vm::PageSet;
+use drover_migration::vm::{HUGE_PAGE_PAGES, PageSet};
 use drover_proto::{ApiError, Code};
 use kvm_ioctls::VmFd;
 use tracing::warn;
 
-use super::backing::{HUGE_PAGE, PAGE};
+use super::backing::PAGE;
 use crate::memory::Memory;
 use crate::memory::slots::set_slots;
 use crate::sys::caps::Caps;
@@ -134,7 +134,6 @@ fn arm_step(vm: &VmFd, slot: Slot, first: u64) -> u64 {
 
 /// Fills `words` with a bitmap of the huge pages of `slot` that are not a hole.
 fn mark_allocated(memory: &Memory, slot: Slot, words: &mut Vec<u64>) {
-    const HUGE_PAGE_PAGES: u64 = HUGE_PAGE / PAGE;
     let index = |page: u64| usize::try_from(page.div_ceil(64)).expect("a slot's bitmap fits into memory");
     words.clear();
     words.resize(index(slot.pages), 0);
