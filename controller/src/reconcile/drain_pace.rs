@@ -9,6 +9,9 @@
 //!          └────── after a rest ◀── previous number ◀──┘ no gain
 //! ```
 //!
+//! If it is at two, and a migration has resent many pages, it also tries a single one once, and keeps to that while the link
+//! stays as busy.
+//!
 //! The hosts' processors limit the number further: see `drover_state::drain::migrations_at_once`.
 
 use std::collections::BTreeMap;
@@ -25,6 +28,18 @@ const REST_WINDOWS: u32 = 15;
 /// The bytes of disks and of memory that a migration has sent. A report has only one of the two.
 pub(super) type Sent = [u64; 2];
 
+/// A migration that has resent more than this fraction (1/n) of its pages would gain from a larger share of the link.
+const RESENT_SHARE: u64 = 6;
+
+/// What the receipt of a migration says.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct Ended {
+    pub sent: Sent,
+    /// The pages that it has sent with content, and those that it has sent beyond the size of the guest's memory.
+    pub pages: u64,
+    pub resent_pages: u64,
+}
+
 /// The measurements of one host's drain or return.
 #[derive(Debug)]
 pub(super) struct Pace {
@@ -40,6 +55,11 @@ pub(super) struct Pace {
     window: Option<(Instant, u64)>,
     /// Whether the limit was reached in that window. Otherwise the window says nothing about it.
     was_full: bool,
+    /// Whether more than the limit ran in that window.
+    was_exceeded: bool,
+    /// Whether a migration has resent many pages, and whether a single migration has been tried since.
+    has_resent: bool,
+    has_tried_one: bool,
     /// The bytes that each unfinished migration had sent at the last look.
     sent: BTreeMap<String, Sent>,
 }
@@ -54,6 +74,9 @@ impl Default for Pace {
             best_rate: 0,
             window: None,
             was_full: false,
+            was_exceeded: false,
+            has_resent: false,
+            has_tried_one: false,
             sent: BTreeMap::new(),
         }
     }
@@ -65,12 +88,12 @@ impl Pace {
         self.sent.len() < self.limit
     }
 
-    /// Takes the bytes that each unfinished migration has sent. `total_of` gives those of a migration that has ended.
+    /// Takes the bytes that each unfinished migration has sent. `ended` describes a migration that has ended.
     pub(super) fn observe(
         &mut self,
         now: Instant,
         sent: BTreeMap<String, Sent>,
-        total_of: impl Fn(&str) -> Sent,
+        ended: impl Fn(&str) -> Ended,
     ) {
         let before = std::mem::replace(&mut self.sent, sent);
         let gain = |now: Sent, known: Sent| {
@@ -85,29 +108,49 @@ impl Pace {
             bytes = bytes.saturating_add(gain(*sent, known));
         }
         for (id, known) in before.iter().filter(|(id, _)| !self.sent.contains_key(*id)) {
-            bytes = bytes.saturating_add(gain(total_of(id), *known));
+            let ended = ended(id);
+            bytes = bytes.saturating_add(gain(ended.sent, *known));
+            self.has_resent |= ended.resent_pages > ended.pages / RESENT_SHARE;
         }
         let (began, sum) = self.window.get_or_insert((now, 0));
         *sum = sum.saturating_add(bytes);
         let (took, sum) = (now.saturating_duration_since(*began), u128::from(*sum));
         self.was_full |= !self.has_room();
+        self.was_exceeded |= self.sent.len() > self.limit;
         if took >= WINDOW {
             self.window = Some((now, 0));
+            let was_exceeded = std::mem::take(&mut self.was_exceeded);
             if std::mem::take(&mut self.was_full) {
-                self.decide(sum * 1_000 / took.as_millis());
+                self.decide(sum * 1_000 / took.as_millis(), was_exceeded);
             }
         }
     }
 
-    fn decide(&mut self, rate: u128) {
+    fn begin_rest(&mut self) {
+        (self.rested, self.rest) = (0, self.rest.saturating_mul(4).max(REST_WINDOWS));
+    }
+
+    fn decide(&mut self, rate: u128, was_exceeded: bool) {
         self.best_rate = self.best_rate.max(rate);
         // After a trial without gain, more than `limit` migrations run until some end. They may also stall.
         let running = self.limit.max(self.sent.len());
         let is_link_idle = rate <= self.best_rate / 2;
         match self.baseline.take() {
-            Some((limit, before)) if rate < before + before / 10 => {
-                (self.limit, self.rested) = (limit, 0);
-                self.rest = self.rest.saturating_mul(4).max(REST_WINDOWS);
+            // The trial of a single migration begins when the others have ended.
+            Some(baseline) if baseline.0 > self.limit && was_exceeded && !is_link_idle => {
+                self.baseline = Some(baseline);
+            }
+            Some((limit, before)) if limit > self.limit && is_faster(before, rate) => self.limit = limit,
+            Some((limit, _)) if limit > self.limit => self.begin_rest(),
+            Some((limit, before)) if !is_faster(rate, before) => {
+                self.limit = limit;
+                self.begin_rest();
+            }
+            // A single migration that stalls must not hold up the others.
+            None if self.limit < AT_ONCE_MIN && is_link_idle => self.limit = AT_ONCE_MIN,
+            None if self.limit == AT_ONCE_MIN && self.has_resent && !self.has_tried_one && !is_link_idle => {
+                (self.baseline, self.has_tried_one) = (Some((self.limit, rate)), true);
+                self.limit = 1;
             }
             _ if self.rested < self.rest && !(is_link_idle && self.rested >= REST_WINDOWS) => {
                 self.rested += 1
@@ -121,6 +164,11 @@ impl Pace {
     }
 }
 
+/// Whether `rate` exceeds `other` by a tenth. That includes two rates of 0, so stalled migrations are joined by more.
+fn is_faster(rate: u128, other: u128) -> bool {
+    rate >= other + other / 10
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -128,6 +176,21 @@ mod tests {
     /// The numbers of migrations, for each quarter of a second, in half an hour of a drain. Each migration has
     /// `size_mib`, and sends at most `each_mib_s` in a given quarter.
     fn drain(link_mib_s: u64, each_mib_s: impl Fn(u32) -> u64, size_mib: u64) -> Vec<usize> {
+        drain_resending(link_mib_s, each_mib_s, size_mib, 0)
+    }
+
+    /// The same for migrations that resend `percent` of their pages.
+    fn drain_resending(
+        link_mib_s: u64,
+        each_mib_s: impl Fn(u32) -> u64,
+        size_mib: u64,
+        percent: u64,
+    ) -> Vec<usize> {
+        let ended = Ended {
+            sent: [0, size_mib << 20],
+            pages: 100,
+            resent_pages: percent,
+        };
         let (mut pace, began, mut planned) = (Pace::default(), Instant::now(), 0);
         let mut sent: BTreeMap<String, Sent> = BTreeMap::new();
         let step = |quarter: u32| {
@@ -135,11 +198,11 @@ mod tests {
             let share = each_mib_s(quarter).min(link_mib_s / sent.len().max(1) as u64);
             sent.values_mut().for_each(|bytes| bytes[1] += (share << 20) / 4);
             sent.retain(|_, bytes| bytes[1] < size_mib << 20);
-            pace.observe(now, sent.clone(), |_| [0, size_mib << 20]);
+            pace.observe(now, sent.clone(), |_| ended);
             while pace.has_room() {
                 planned += 1;
                 sent.insert(format!("m{planned}"), [0; 2]);
-                pace.observe(now, sent.clone(), |_| [0, size_mib << 20]);
+                pace.observe(now, sent.clone(), |_| ended);
             }
             sent.len()
         };
@@ -164,6 +227,23 @@ mod tests {
     fn drain_adds_migrations_until_the_link_is_full() {
         assert_eq!(usual(drain(5_000, |_| 1_000, 20_000)), 5);
         assert_eq!(usual(drain(12_000, |_| 1_000, 20_000)), AT_ONCE_MAX);
+    }
+
+    #[test]
+    fn guests_that_rewrite_many_pages_move_one_by_one_if_one_fills_the_link() {
+        for size_mib in [100, 8_000] {
+            assert_eq!(usual(drain_resending(110, |_| 1_000, size_mib, 25)), 1);
+            assert_eq!(usual(drain_resending(110, |_| 1_000, size_mib, 10)), 2);
+            assert_eq!(usual(drain_resending(110, |_| 55, size_mib, 25)), 2);
+        }
+        assert_eq!(usual(drain_resending(12_000, |_| 1_000, 20_000, 25)), AT_ONCE_MAX);
+    }
+
+    #[test]
+    fn single_migration_that_stalls_is_soon_joined_by_another() {
+        let counts = drain_resending(110, |quarter| if quarter < 120 { 1_000 } else { 0 }, 100, 25);
+        assert_eq!(counts[119], 1);
+        assert_eq!(counts[120 + 32], 2);
     }
 
     #[test]

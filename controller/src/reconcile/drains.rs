@@ -8,7 +8,7 @@ use drover_proto::v1::command::Kind;
 use drover_proto::v1::{DrainPhase, Migration, PlanMigration};
 use drover_state::{State, Topic, drain_phase, drain_steps, host_of};
 
-use super::drain_pace::Pace;
+use super::drain_pace::{Ended, Pace};
 use super::{Clock, Reconciler};
 use crate::leader::memory::LeaderMemory;
 
@@ -40,14 +40,6 @@ impl Drains {
                 progress.bytes_sent,
             ]
         };
-        let total_of = |id: &str| {
-            let receipt = state
-                .migration(id)
-                .and_then(|migration| migration.receipt.as_ref());
-            receipt.map_or([0; 2], |receipt| {
-                [receipt.disks.map_or(0, |disks| disks.bytes), receipt.bytes]
-            })
-        };
         let mut before = std::mem::take(&mut self.paces);
         for host in state.hosts_with_drains() {
             let name = host.spec.as_ref().map_or("", |spec| spec.name.as_str());
@@ -60,7 +52,7 @@ impl Drains {
                 .filter(|migration| end(migration) == name && !migration.is_upgrade());
             let sent = own.map(|migration| (migration.id.clone(), bytes_sent(migration)));
             let mut pace = before.remove(name).unwrap_or_default();
-            pace.observe(now, sent.collect(), total_of);
+            pace.observe(now, sent.collect(), |id| ended(state, id).unwrap_or_default());
             self.paces.insert(name.to_owned(), pace);
         }
     }
@@ -76,6 +68,20 @@ impl Drains {
         .filter(|(name, phase)| state.host(name).map(drain_phase) == Some(*phase))
         .all(|(name, _)| self.paces.get(name).is_none_or(Pace::has_room))
     }
+}
+
+/// What the receipt of the migration says, if it has one.
+fn ended(state: &State, id: &str) -> Option<Ended> {
+    const PAGES_PER_MIB: u64 = 256;
+    let migration = state.migration(id)?;
+    let receipt = migration.receipt.as_ref()?;
+    let spec = state.vm(&migration.vm).and_then(|vm| vm.spec.as_ref());
+    let memory_pages = spec.map_or(u64::MAX, |spec| spec.memory_mib * PAGES_PER_MIB);
+    Some(Ended {
+        sent: [receipt.disks.map_or(0, |disks| disks.bytes), receipt.bytes],
+        pages: receipt.pages,
+        resent_pages: (receipt.pages.saturating_add(receipt.zero_pages)).saturating_sub(memory_pages),
+    })
 }
 
 impl Reconciler for Drains {
