@@ -188,9 +188,14 @@ impl Planner<'_> {
             && matches!(entry.step(), Step::Draining | Step::Updating)
             && let Err(fault) = check_no_other_out(self.state, self.run, true)
                 .and_then(|()| self.check_permit_is_free(&entry.host))
-            && may_give_back(self.state, entry, host, self.facts.now_ms)
         {
-            return Some(Verdict::GiveBack(fault));
+            if may_give_back(self.state, entry, host, self.facts.now_ms) {
+                return Some(Verdict::GiveBack(fault));
+            }
+            // The drain may wait for the other host until its deadline.
+            if entry.step() == Step::Draining && drain_phase(host) == DrainPhase::Moving {
+                return Some(Verdict::Blocked(fault, 0));
+            }
         }
         match entry.step() {
             Step::Downloading => match check_up(host) {

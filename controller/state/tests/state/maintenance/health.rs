@@ -172,6 +172,22 @@ fn host_is_not_done_while_its_ceph_daemon_is_down_even_without_the_permit() {
 }
 
 #[test]
+fn run_that_cannot_give_its_host_back_pauses_when_another_drain_gets_the_permit() {
+    let mut site = storage_hosts();
+    site.c.ok(drain("host3", OnStuck::Fail));
+    site.start(options(|options| options.hosts = names(&["host1"])));
+    site.until_step("host1", Step::Draining);
+    site.c.ok(super::runs::cordon("host1"));
+    site.c.ok(gate(&site.c.state, "host3", CephGateStep::Take));
+    site.rounds(3);
+    assert_eq!(
+        (site.run().state(), site.reason().0),
+        (RunState::Paused, Code::CephUnsafe)
+    );
+    assert_eq!(site.cordoned(), ["host1", "host3"]);
+}
+
+#[test]
 fn no_storage_host_is_drained_while_a_skipped_one_holds_the_permit() {
     let mut site = storage_site();
     site.mishaps

@@ -12,7 +12,7 @@ use drover_state::limits::MAINTENANCE_RUNS_MAX;
 use super::site::*;
 use crate::common::*;
 
-fn cordon(host: &str) -> Kind {
+pub(super) fn cordon(host: &str) -> Kind {
     Kind::CordonHost(CordonHostRequest {
         name: host.into(),
         reason: "new fans".into(),
