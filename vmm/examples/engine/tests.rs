@@ -29,7 +29,7 @@ fn every_row_is_measured_and_reported() {
     );
     assert!(run[&Row::IdleHuge].last_pages_ms > 0.0, "{run:?}");
     let table = report::render(&[run], BYTES >> 20);
-    assert_eq!(table.matches("| **").count(), 6, "{table}");
+    assert_eq!(table.matches("| **").count(), 9, "{table}");
 }
 
 #[test]
