@@ -186,15 +186,15 @@ pub(crate) fn start_time(pid: u32) -> io::Result<u64> {
     ticks.unwrap_or_default().parse().map_err(io::Error::other)
 }
 
-/// Whether a thread of the process is in the state R: it runs or waits for a processor (`proc_pid_stat`(5)).
-pub(crate) fn is_runnable(pid: u32) -> bool {
+/// Whether a thread of the process is in one of `states`, which are the letters of `proc_pid_stat`(5).
+pub(crate) fn has_thread_in(pid: u32, states: &[char]) -> bool {
     let threads = std::fs::read_dir(format!("/proc/{pid}/task"))
         .into_iter()
         .flatten();
     threads.flatten().any(|thread| {
         let stat = std::fs::read_to_string(thread.path().join("stat")).unwrap_or_default();
         stat.rsplit_once(") ")
-            .is_some_and(|(_, rest)| rest.starts_with('R'))
+            .is_some_and(|(_, rest)| rest.starts_with(states))
     })
 }
 

@@ -29,6 +29,8 @@ const RETRY_INTERVAL: Duration = Duration::from_millis(100);
 pub(crate) enum Liveness {
     /// This agent has not sent a grant yet.
     Unknown,
+    /// This agent has started the VMM's process, and waits for its first answer before it sends a grant.
+    Starting,
     Answered,
     /// A grant is unanswered. The agent's grants to the VMM expire by `lease_end_ns` (`CLOCK_BOOTTIME`).
     Awaited {

@@ -223,11 +223,15 @@ impl Processes for LinuxProcesses {
         process::force_kill(pid).map(|()| pid)
     }
 
-    async fn is_runnable(&self, vmm: &VmmHandle) -> bool {
+    async fn has_thread_in(&self, vmm: &VmmHandle, states: &'static [char]) -> bool {
         let Ok(pid) = self.pid_of(vmm).await else {
             return false;
         };
-        within(READ_TIMEOUT, move || process::is_runnable(listed_pid(pid))).await == Some(true)
+        within(READ_TIMEOUT, move || {
+            process::has_thread_in(listed_pid(pid), states)
+        })
+        .await
+            == Some(true)
     }
 
     fn link(&self, folder: &Path, line: Option<&DedicatedConnection>) -> Link {

@@ -88,8 +88,8 @@ pub trait Processes: Send + Sync {
     /// Kills a VMM, and returns the id that its process had.
     async fn kill(&self, vmm: &VmmHandle) -> io::Result<u32>;
 
-    /// Whether a thread of the VMM runs or waits for a processor.
-    async fn is_runnable(&self, _vmm: &VmmHandle) -> bool {
+    /// Whether a thread of the VMM is in one of `states`, which are the letters of `proc_pid_stat`(5).
+    async fn has_thread_in(&self, _vmm: &VmmHandle, _states: &'static [char]) -> bool {
         false
     }
 

@@ -53,7 +53,7 @@ pub use self::reporting::{abort, report_devices, report_vm};
 pub(crate) use self::tracking::{answer_timeout, flush_timeout, note_destroyed, store_tracking};
 use self::watchdog::Watchdog;
 pub(crate) use self::watchdog::run_of;
-use super::handle::{VmmHandle, wait_for_info};
+use super::handle::{Liveness, VmmHandle, wait_for_info};
 use crate::cluster::connections;
 use crate::context::Context;
 use crate::storage::jobs::snapshots;
@@ -85,7 +85,9 @@ pub async fn supervise(
     let grants = async {
         if is_fresh {
             // Send no grant before the VMM's first answer, because until then the start can be abandoned.
+            vmm.liveness.send_replace(Liveness::Starting);
             wait_for_info(&vmm, |_| true).await;
+            vmm.liveness.send_replace(Liveness::Answered);
         }
         grants::forward_grants(&context, &vmm).await;
     };

@@ -5,6 +5,9 @@
 //!
 //! While no heartbeat is answered, the agent sends invalid grants instead. Unless the keeper extends the host's lease, its
 //! VMs may be failing over, and a hung VMM would keep their disks locked.
+//!
+//! A new VMM gets no grant before its first answer. Until then, only the seconds count in which it neither computes nor waits
+//! for a file. A start that is merely slow is left to the leader, whose deadline grows with each attempt.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
@@ -28,11 +31,15 @@ const KILL_S: u32 = 30;
 const KILL_EXCUSED_S: u32 = 300;
 /// Consecutive undisturbed seconds required before a kill, so that a VMM can answer after its host has recovered.
 const SETTLE_S: u32 = 5;
+/// The state of a thread that runs or waits for a processor.
+const RUNNABLE: char = 'R';
+/// The state of a thread that waits for a disk or a network file system.
+const UNINTERRUPTIBLE: char = 'D';
 
 /// Classification of a one-second step in which the VMM did not answer.
 #[derive(Clone, Copy)]
 enum Step {
-    /// The agent was stalled, or had no grant to send.
+    /// The agent was stalled or had no grant to send, or a new VMM is still busy with its start.
     Disturbed,
     /// The VMM may be waiting for a processor, a pool or a page.
     Excused,
@@ -89,7 +96,8 @@ impl Watchdog {
                 match now {
                     Liveness::Unknown => {}
                     Liveness::Answered => self.set_hangs(vmm, false),
-                    Liveness::Awaited { .. } if drover_failpoints::seeded_bug("hung-vmm-ignored") => {}
+                    _ if drover_failpoints::seeded_bug("hung-vmm-ignored") => {}
+                    Liveness::Starting => self.count_silence(context, vmm, 0).await,
                     Liveness::Awaited { lease_end_ns } => {
                         self.count_silence(context, vmm, lease_end_ns).await
                     }
@@ -172,7 +180,13 @@ async fn next_step(context: &Context, vmm: &VmmHandle) -> Step {
     let lacks_pool = is_desired(context, vmm, |vm| {
         vm.volumes.iter().any(|volume| is_out(&volume.pool))
     });
-    match lacks_pool || context.processes.is_runnable(vmm).await {
+    let is_starting = *vmm.liveness.borrow() == Liveness::Starting;
+    let busy: &[char] = match is_starting {
+        true => &[RUNNABLE, UNINTERRUPTIBLE],
+        false => &[RUNNABLE],
+    };
+    match lacks_pool || context.processes.has_thread_in(vmm, busy).await {
+        true if is_starting => Step::Disturbed,
         true if has_lease => Step::Excused,
         // Postpone the kill: the whole network may be down, and the guest can continue once the network recovers.
         true => Step::Disturbed,

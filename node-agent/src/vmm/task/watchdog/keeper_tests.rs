@@ -1,4 +1,5 @@
-//! Tests the watchdog while heartbeats fail and the keeper extends leases. Tokio's clock is paused; the lease clock is not.
+//! Tests the watchdog during a start, and while heartbeats fail and the keeper extends leases. Tokio's clock is paused; the lease
+//! clock is not.
 
 use std::io;
 use std::path::Path;
@@ -21,13 +22,16 @@ const HOUR_NS: u64 = 3_600_000_000_000;
 /// A duration longer than all watchdog timeouts.
 const LONG: Duration = Duration::from_secs(2 * KILL_EXCUSED_S as u64);
 
-/// A `Processes` stub that implements only `kill`.
-struct Killable;
+/// A `Processes` stub whose VMM can be killed, and has one thread in the given state.
+struct Killable(char);
 
 #[tonic::async_trait]
 impl Processes for Killable {
     async fn kill(&self, _: &VmmHandle) -> io::Result<u32> {
         Ok(1)
+    }
+    async fn has_thread_in(&self, _: &VmmHandle, states: &'static [char]) -> bool {
+        states.contains(&self.0)
     }
     async fn describe(&self, _: &mut HostSpec, _: Instant) {}
     async fn wait_for_change(&self, _: &HostSpec) {}
@@ -60,7 +64,7 @@ fn silent_vmm(context: &mut Context) -> Arc<VmmHandle> {
     let link = context.processes.link(&folder, None);
     let vmm = VmmHandle::with_confirmation(VmmId::start("vm1", 1), folder, link, true);
     vmm.liveness.send_replace(Liveness::Awaited { lease_end_ns: 0 });
-    context.processes = Arc::new(Killable);
+    context.processes = Arc::new(Killable('S'));
     let mut spec = VmSpec::default();
     spec.set_restart(RestartPolicy::OnFailure);
     context.desired.lock().unwrap().vms.push(VmDesired {
@@ -129,4 +133,23 @@ async fn watchdog_tolerates_a_post_copy_stall_while_the_lease_is_extended() {
     extend(&context);
     // The step is `Excused`, or `Disturbed` if the test process was stalled.
     assert!(!matches!(next_step(&context, &vmm).await, Step::Silent));
+}
+
+#[tokio::test]
+async fn new_vmm_that_never_answers_is_killed_unless_it_computes_or_waits_for_a_file() {
+    let (mut context, _files) = idle_agent().await;
+    let vmm = silent_vmm(&mut context);
+    vmm.liveness.send_replace(Liveness::Starting);
+    for (state, hangs) in [
+        ('S', true),
+        ('T', true),
+        (RUNNABLE, false),
+        (UNINTERRUPTIBLE, false),
+    ] {
+        context.processes = Arc::new(Killable(state));
+        let watchdog = Watchdog::default();
+        let _ = timeout(LONG, watchdog.run(&context, &vmm)).await;
+        assert_eq!(*watchdog.hangs.borrow(), hangs.then_some(true), "{state}");
+        assert_eq!(watchdog.has_killed.load(Ordering::SeqCst), hangs, "{state}");
+    }
 }
