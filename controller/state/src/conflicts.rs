@@ -402,7 +402,7 @@ fn check_filled(field: &str, volume: &Volume) -> Result<(), ApiError> {
     Err(ApiError::typed(Code::VolumeNotReady, message).field(field))
 }
 
-fn check_not_moving(field: &str, volume: &Volume) -> Result<(), ApiError> {
+pub(crate) fn check_not_moving(field: &str, volume: &Volume) -> Result<(), ApiError> {
     let Some(moving) = &volume.moving else {
         return Ok(());
     };

@@ -5,17 +5,19 @@
 //! | a volume | deleting it, and replacing or abandoning its data |
 //! | a VM | deleting it, restoring it in place, and replacing or abandoning the data of its writable disks |
 //!
-//! Each command is checked when it is requested. That is enough, because nothing can become protected while a restore or a
-//! deletion that would destroy it is in progress. Nothing is protected below feature level 5, so the checks need no level.
+//! Each command is checked when it is requested. That is enough, because nothing can become protected while a restore, a
+//! deletion or a migration that could destroy it is in progress. Nothing is protected below feature level 5, so the checks need
+//! no level.
 
 use drover_proto::text::Text;
 use drover_proto::v1::command::Kind;
 use drover_proto::v1::{AdoptVolume, RestoreVm, SetVolumeProtectionRequest, Vm, Volume};
 use drover_proto::{ApiError, Code, text};
 
+use crate::apply::migrations::own_copies;
 use crate::apply::storage::volumes::answer;
 use crate::apply::{Applied, Tx};
-use crate::conflicts::{Intent, check_free, check_not_being_restored};
+use crate::conflicts::{Intent, check_free, check_not_being_restored, check_not_moving};
 use crate::reasons::vm_name;
 use crate::state::{State, spec_of};
 use crate::storage::host_data::{Item, belongs_to, data_on};
@@ -149,6 +151,10 @@ impl Tx<'_> {
             return Ok(answer(volume));
         }
         if asked.protected {
+            // The abort of its migration would delete the copy.
+            if own_copies::is_unfinished(&volume) {
+                check_not_moving("name", &volume)?;
+            }
             // Of its volumes, the deletion of a VM destroys only the UEFI variables.
             let is_at_risk = |vm: &&Vm| {
                 !vm.deleting || vm.restore.is_some() || spec_of(vm).variables_volume() == Some(name)

@@ -398,6 +398,26 @@ fn an_aborted_migration_deletes_the_copy_of_a_shared_volume() {
 }
 
 #[test]
+fn the_copy_of_a_shared_volume_can_be_protected_only_after_the_commit() {
+    let protect = |name: &str| {
+        Kind::SetVolumeProtection(drover_proto::v1::SetVolumeProtectionRequest {
+            name: name.to_owned(),
+            protected: true,
+            ..Default::default()
+        })
+    };
+    let mut c = two_readers();
+    let id = c.copying("vm1", "host2");
+    assert_eq!(c.refused(protect("vm1-tools")), Code::VolumeMoving);
+    c.ok(protect("root"));
+    commit_with_disks(&mut c, &id, "vm1", "host2");
+    c.ok(protect("vm1-tools"));
+    for name in ["root", "vm1-tools"] {
+        assert!(c.state.volume(name).unwrap().protected, "{name}");
+    }
+}
+
+#[test]
 fn cluster_restore_keeps_a_private_copy_only_if_its_vm_uses_it() {
     for is_committed in [false, true] {
         let mut old = two_readers();
