@@ -117,6 +117,16 @@ impl ProgressTable {
         reported.is_some_and(|progress| progress.bytes_remaining > 0)
     }
 
+    /// Whether the source expects to end its pre-copy within `time`, or has paused the guest.
+    pub fn ends_within(&self, id: &str, time: Duration) -> bool {
+        let table = self.migrations.lock();
+        let reported = table.get(id).and_then(|entry| entry.source.as_ref());
+        reported.is_some_and(|progress| {
+            let is_near = (1..=time.as_millis()).contains(&u128::from(progress.eta_ms));
+            is_near || progress.phase() >= MigrationPhase::Switchover
+        })
+    }
+
     /// Removes all migrations for which `keep` is false.
     pub fn retain(&self, keep: impl Fn(&str) -> bool) {
         self.migrations.lock().retain(|id, _| keep(id));
@@ -144,7 +154,7 @@ impl ProgressTable {
     }
 
     /// The migration for clients: with the most advanced phase, and the progress of the source. From the switchover on,
-    /// the target's progress stands in if the source has not reported any.
+    /// the target's progress stands in if the source has not reported any since. Figures of an earlier phase are left out.
     pub fn merge(&self, mut migration: Migration) -> Migration {
         let phase = self.phase(&migration);
         if drover_state::is_ended(&migration) {
@@ -152,10 +162,15 @@ impl ProgressTable {
         }
         let shown = |entry: &Entry| match phase {
             // During post-copy, only the target knows which pages are missing.
-            MigrationPhase::PostCopy => entry.target.clone(),
+            MigrationPhase::PostCopy => entry
+                .target
+                .clone()
+                .filter(|progress| progress.bytes_remaining > 0),
             // Before the switchover use the source's progress, because the target does not know how much is left to send.
             _ if phase < MigrationPhase::Switchover => entry.source.clone(),
-            _ => entry.source.as_ref().or(entry.target.as_ref()).cloned(),
+            _ => (entry.source.iter().chain(&entry.target))
+                .find(|progress| progress.phase() >= MigrationPhase::Switchover)
+                .cloned(),
         };
         let figures = self.migrations.lock().get(&migration.id).and_then(shown);
         if let Some(mut progress) = figures {
@@ -261,6 +276,18 @@ mod tests {
         };
         assert_eq!(shown_after(MigrationPhase::PreCopy, 90), None);
         assert_eq!(shown_after(MigrationPhase::Ready, 4096), Some(4096));
+    }
+
+    #[test]
+    fn figures_of_the_pre_copy_are_not_shown_after_the_commit() {
+        let (table, now) = (ProgressTable::default(), Instant::now());
+        let copying = migration(MigrationPhase::PreCopy);
+        for side in [Side::Source, Side::Target] {
+            table.report(&copying, side, &progress(MigrationPhase::PreCopy, 6), now);
+        }
+        for phase in [MigrationPhase::Committed, MigrationPhase::PostCopy] {
+            assert_eq!(table.merge(migration(phase)).progress, None, "{phase:?}");
+        }
     }
 
     #[test]

@@ -10,7 +10,7 @@
 //! ```
 //!
 //! If it is at two, and a migration has resent many pages, it also tries a single one once, and keeps to that while the link
-//! stays as busy.
+//! stays as busy. The next migration then begins shortly before that one ends, so that the link does not wait for it.
 //!
 //! The hosts' processors limit the number further: see `drover_state::drain::migrations_at_once`.
 
@@ -24,6 +24,9 @@ const WINDOW: Duration = Duration::from_secs(4);
 /// Number of windows from the first trial without gain to the next one. The migration that a trial has added may run for
 /// minutes, so each further rest is four times as long, unless the link falls idle.
 const REST_WINDOWS: u32 = 15;
+
+/// About the time from the plan of a migration to its first pages, plus half the interval of the sources' reports.
+pub(super) const LEAD: Duration = Duration::from_millis(300);
 
 /// The bytes of disks and of memory that a migration has sent. A report has only one of the two.
 pub(super) type Sent = [u64; 2];
@@ -40,12 +43,18 @@ pub(super) struct Ended {
     pub resent_pages: u64,
 }
 
+/// A number of migrations that is being tried, with the bytes per second `before` it.
+#[derive(Clone, Copy, Debug)]
+enum Trial {
+    More { previous: usize, before: u128 },
+    Single { before: u128 },
+}
+
 /// The measurements of one host's drain or return.
 #[derive(Debug)]
 pub(super) struct Pace {
     limit: usize,
-    /// During a trial: the number before it, and the bytes per second with that number.
-    baseline: Option<(usize, u128)>,
+    trial: Option<Trial>,
     /// The number of windows since the last trial without gain, and the length of its rest.
     rested: u32,
     rest: u32,
@@ -62,13 +71,15 @@ pub(super) struct Pace {
     has_tried_one: bool,
     /// The bytes that each unfinished migration had sent at the last look.
     sent: BTreeMap<String, Sent>,
+    /// Whether one of them was about to end.
+    is_one_ending: bool,
 }
 
 impl Default for Pace {
     fn default() -> Self {
         Self {
             limit: AT_ONCE_MIN,
-            baseline: None,
+            trial: None,
             rested: 0,
             rest: 0,
             best_rate: 0,
@@ -78,6 +89,7 @@ impl Default for Pace {
             has_resent: false,
             has_tried_one: false,
             sent: BTreeMap::new(),
+            is_one_ending: false,
         }
     }
 }
@@ -85,16 +97,30 @@ impl Default for Pace {
 impl Pace {
     /// Whether another migration may begin.
     pub(super) fn has_room(&self) -> bool {
-        self.sent.len() < self.limit
+        self.running() < self.limit
     }
 
-    /// Takes the bytes that each unfinished migration has sent. `ended` describes a migration that has ended.
+    /// The migration whose approaching end would make room for another.
+    pub(super) fn awaited(&self) -> Option<&str> {
+        let is_single = self.limit == 1 && self.sent.len() == 1 && !self.is_one_ending;
+        self.sent.keys().next().filter(|_| is_single).map(String::as_str)
+    }
+
+    /// The number of migrations that count towards the limit.
+    fn running(&self) -> usize {
+        self.sent.len() - usize::from(self.limit == 1 && self.is_one_ending)
+    }
+
+    /// Takes the bytes that each unfinished migration has sent. `is_ending` says whether one of them will end within [`LEAD`],
+    /// and `ended` describes a migration that has ended.
     pub(super) fn observe(
         &mut self,
         now: Instant,
         sent: BTreeMap<String, Sent>,
+        is_ending: impl Fn(&str) -> bool,
         ended: impl Fn(&str) -> Ended,
     ) {
+        self.is_one_ending = sent.keys().any(|id| is_ending(id));
         let before = std::mem::replace(&mut self.sent, sent);
         let gain = |now: Sent, known: Sent| {
             now[0]
@@ -116,7 +142,7 @@ impl Pace {
         *sum = sum.saturating_add(bytes);
         let (took, sum) = (now.saturating_duration_since(*began), u128::from(*sum));
         self.was_full |= !self.has_room();
-        self.was_exceeded |= self.sent.len() > self.limit;
+        self.was_exceeded |= self.running() > self.limit;
         if took >= WINDOW {
             self.window = Some((now, 0));
             let was_exceeded = std::mem::take(&mut self.was_exceeded);
@@ -133,30 +159,29 @@ impl Pace {
     fn decide(&mut self, rate: u128, was_exceeded: bool) {
         self.best_rate = self.best_rate.max(rate);
         // After a trial without gain, more than `limit` migrations run until some end. They may also stall.
-        let running = self.limit.max(self.sent.len());
+        let running = self.limit.max(self.running());
         let is_link_idle = rate <= self.best_rate / 2;
-        match self.baseline.take() {
+        match self.trial.take() {
             // The trial of a single migration begins when the others have ended.
-            Some(baseline) if baseline.0 > self.limit && was_exceeded && !is_link_idle => {
-                self.baseline = Some(baseline);
-            }
-            Some((limit, before)) if limit > self.limit && is_faster(before, rate) => self.limit = limit,
-            Some((limit, _)) if limit > self.limit => self.begin_rest(),
-            Some((limit, before)) if !is_faster(rate, before) => {
-                self.limit = limit;
+            trial @ Some(Trial::Single { .. }) if was_exceeded && !is_link_idle => self.trial = trial,
+            Some(Trial::Single { before }) if is_faster(before, rate) => self.limit = AT_ONCE_MIN,
+            Some(Trial::Single { .. }) => self.begin_rest(),
+            Some(Trial::More { previous, before }) if !is_faster(rate, before) => {
+                self.limit = previous;
                 self.begin_rest();
             }
             // A single migration that stalls must not hold up the others.
             None if self.limit < AT_ONCE_MIN && is_link_idle => self.limit = AT_ONCE_MIN,
             None if self.limit == AT_ONCE_MIN && self.has_resent && !self.has_tried_one && !is_link_idle => {
-                (self.baseline, self.has_tried_one) = (Some((self.limit, rate)), true);
+                (self.trial, self.has_tried_one) = (Some(Trial::Single { before: rate }), true);
                 self.limit = 1;
             }
             _ if self.rested < self.rest && !(is_link_idle && self.rested >= REST_WINDOWS) => {
                 self.rested += 1
             }
             _ if running < AT_ONCE_MAX && (running == self.limit || is_link_idle) => {
-                self.baseline = Some((self.limit, rate));
+                let (previous, before) = (self.limit, rate);
+                self.trial = Some(Trial::More { previous, before });
                 self.limit = (running + running.div_ceil(2)).min(AT_ONCE_MAX);
             }
             _ => {}
@@ -198,11 +223,11 @@ mod tests {
             let share = each_mib_s(quarter).min(link_mib_s / sent.len().max(1) as u64);
             sent.values_mut().for_each(|bytes| bytes[1] += (share << 20) / 4);
             sent.retain(|_, bytes| bytes[1] < size_mib << 20);
-            pace.observe(now, sent.clone(), |_| ended);
+            pace.observe(now, sent.clone(), |_| false, |_| ended);
             while pace.has_room() {
                 planned += 1;
                 sent.insert(format!("m{planned}"), [0; 2]);
-                pace.observe(now, sent.clone(), |_| ended);
+                pace.observe(now, sent.clone(), |_| false, |_| ended);
             }
             sent.len()
         };
@@ -237,6 +262,28 @@ mod tests {
             assert_eq!(usual(drain_resending(110, |_| 55, size_mib, 25)), 2);
         }
         assert_eq!(usual(drain_resending(12_000, |_| 1_000, 20_000, 25)), AT_ONCE_MAX);
+    }
+
+    #[test]
+    fn only_a_single_migration_is_joined_shortly_before_its_end_and_only_by_one() {
+        let has_room = |limit, ids: &[&str], ending: &[&str]| {
+            let mut pace = Pace {
+                limit,
+                ..Pace::default()
+            };
+            let sent = ids.iter().map(|id| ((*id).to_owned(), [0; 2])).collect();
+            pace.observe(
+                Instant::now(),
+                sent,
+                |id| ending.contains(&id),
+                |_| Ended::default(),
+            );
+            pace.has_room()
+        };
+        assert!(!has_room(1, &["m1"], &[]));
+        assert!(has_room(1, &["m1"], &["m1"]));
+        assert!(!has_room(1, &["m1", "m2"], &["m1", "m2"]));
+        assert!(!has_room(2, &["m1", "m2"], &["m1"]));
     }
 
     #[test]

@@ -8,7 +8,7 @@ use drover_proto::v1::command::Kind;
 use drover_proto::v1::{DrainPhase, Migration, PlanMigration};
 use drover_state::{State, Topic, drain_phase, drain_steps, host_of};
 
-use super::drain_pace::{Ended, Pace};
+use super::drain_pace::{Ended, LEAD, Pace};
 use super::{Clock, Reconciler};
 use crate::leader::memory::LeaderMemory;
 
@@ -40,6 +40,7 @@ impl Drains {
                 progress.bytes_sent,
             ]
         };
+        let is_ending = |id: &str| self.memory.progress.ends_within(id, LEAD);
         let mut before = std::mem::take(&mut self.paces);
         for host in state.hosts_with_drains() {
             let name = host.spec.as_ref().map_or("", |spec| spec.name.as_str());
@@ -52,7 +53,9 @@ impl Drains {
                 .filter(|migration| end(migration) == name && !migration.is_upgrade());
             let sent = own.map(|migration| (migration.id.clone(), bytes_sent(migration)));
             let mut pace = before.remove(name).unwrap_or_default();
-            pace.observe(now, sent.collect(), |id| ended(state, id).unwrap_or_default());
+            pace.observe(now, sent.collect(), is_ending, |id| {
+                ended(state, id).unwrap_or_default()
+            });
             self.paces.insert(name.to_owned(), pace);
         }
     }
@@ -98,6 +101,16 @@ impl Reconciler for Drains {
         state.hosts_with_drains().next().is_none()
     }
 
+    async fn has_news(&mut self) {
+        let awaited: Vec<&str> = self.paces.values().filter_map(Pace::awaited).collect();
+        if awaited.is_empty() {
+            return std::future::pending().await;
+        }
+        let progress = &self.memory.progress;
+        let mut changes = progress.changes();
+        while changes.changed().await.is_ok() && !awaited.iter().any(|id| progress.ends_within(id, LEAD)) {}
+    }
+
     fn plan(&mut self, state: &State, now: Clock) -> Vec<Kind> {
         self.measure(state, now.instant);
         let mut commands = drain_steps::plan(state, now.unix_ms);
@@ -122,14 +135,18 @@ mod tests {
     use drover_proto::v1::{
         AbortMigrationRequest, AdvanceMigration, CommitHandoverRequest, CreateVm, DrainHostRequest,
         FinishMigration, HostDown, MigrationPhase, MigrationPolicy, MigrationPolicyChange, OnStuck, PlaceVm,
-        RaiseFeatureLevel, ReportVmRequest, RestoreHostRequest, ShutdownVm, UpdateVmRequest, VmState,
+        Progress, RaiseFeatureLevel, Receipt, ReportVmRequest, RestoreHostRequest, ShutdownVm,
+        UpdateVmRequest, VmState,
     };
     use drover_proto::{ApiError, Code};
     use drover_state::drain_steps::{ATTEMPTS_MAX, FORCE_OFF_MS, STUCK_AFTER_MS};
     use drover_state::levels::{DRAINS, MIGRATION_POLICIES};
     use drover_state::limits::SHUTDOWN_MS;
 
+    use futures_util::FutureExt;
+
     use super::*;
+    use crate::leader::progress::Side;
     use crate::reconcile::tests_support::{
         apply, cluster, cluster_with_ceph_pool, now, seconds_until_command, vm_spec,
     };
@@ -181,6 +198,10 @@ mod tests {
     /// Carries out the newest migration.
     fn carry_out(state: &mut State) {
         let migration = state.migrations().next_back().unwrap().clone();
+        complete(state, migration, None);
+    }
+
+    fn complete(state: &mut State, migration: Migration, receipt: Option<Receipt>) {
         let id = migration.id.clone();
         for (phase, target_addr) in [
             (MigrationPhase::Preparing, ""),
@@ -208,10 +229,7 @@ mod tests {
             !matches!(next[..], [Kind::EndDrain(_)]),
             "its source may still be needed"
         );
-        apply(
-            state,
-            Kind::FinishMigration(FinishMigration { id, receipt: None }),
-        );
+        apply(state, Kind::FinishMigration(FinishMigration { id, receipt }));
     }
 
     fn phase(state: &State) -> DrainPhase {
@@ -507,6 +525,47 @@ mod tests {
                 }
             }
             assert_eq!(state.active_migrations().count(), at_once, "{cpus} processors");
+        }
+    }
+
+    #[test]
+    fn guests_that_resend_much_move_one_by_one_and_the_next_begins_before_the_end() {
+        let names: Vec<String> = (0..12).map(|number| format!("vm{number}")).collect();
+        let vms: Vec<_> = names.iter().map(|name| (name.as_str(), 64)).collect();
+        let (mut state, mut task, start) = (draining(&vms, OnStuck::Fail), task(), at(0));
+        let plan_all = |task: &mut Drains, state: &mut State, seconds| {
+            let instant = start.instant + Duration::from_secs(seconds);
+            while let Some(next) = task.plan(state, Clock { instant, ..start }).pop() {
+                apply(state, next);
+            }
+            state.active_migrations().cloned().collect::<Vec<_>>()
+        };
+        // The link carries 200 MiB in four seconds, however many migrations share it.
+        for seconds in [0, 4] {
+            let running = plan_all(&mut task, &mut state, seconds);
+            let receipt = Receipt {
+                bytes: (200 << 20) / running.len() as u64,
+                pages: 2 * 64 * 256,
+                ..Receipt::default()
+            };
+            for migration in running {
+                complete(&mut state, migration, Some(receipt.clone()));
+            }
+        }
+        let [single] = &plan_all(&mut task, &mut state, 8)[..] else {
+            panic!("more or fewer than one migration run")
+        };
+        let memory = task.memory.clone();
+        for (eta_ms, running) in [(2_000, 1), (200, 2)] {
+            let mut news = Box::pin(task.has_news());
+            assert_eq!(news.as_mut().now_or_never(), None);
+            let progress = Progress {
+                eta_ms,
+                ..Progress::default()
+            };
+            (memory.progress).report(single, Side::Source, &progress, start.instant);
+            assert_eq!(news.now_or_never().is_some(), running == 2);
+            assert_eq!(plan_all(&mut task, &mut state, 9).len(), running);
         }
     }
 
