@@ -43,7 +43,7 @@ use drover_proto::{ApiError, Code};
 pub use buffer::AlignedBuffer;
 pub use mirror::Mirror;
 pub use receiver::DiskReceiver;
-pub use sender::DiskSender;
+pub use sender::{DiskSender, MemorySize};
 
 use crate::codec::{DiskBody, DiskMessage, Frame, Message, bad_frame};
 use crate::transport::StreamError;

@@ -56,9 +56,9 @@ impl Packers {
             let data = from..from + usize::try_from(extent.len).expect("it lies in the buffer");
             from = data.end;
             let share = budget.mul_f64(data.len() as f64 / piece.filled as f64);
-            let packed = match data.len() {
-                EXTENT_BYTES_MIN.. => packer.pack_within(self.mode, &piece.buffer[data.clone()], share)?,
-                _ => None,
+            let packed = match is_long(extent) {
+                true => packer.pack_within(self.mode, &piece.buffer[data.clone()], share)?,
+                false => None,
             };
             match packed {
                 Some((method, packed)) => {

@@ -38,11 +38,20 @@ const DEFERRED_SHARES: u64 = 4;
 
 type Reads<'scope, 'a> = Window<'scope, 'a, Result<Piece, ApiError>>;
 
+/// The size of the guest's memory, which follows the disks, in bytes.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct MemorySize {
+    /// All of it.
+    pub total: u64,
+    /// The part without holes, which takes time to send.
+    pub populated: u64,
+}
+
 /// The progress of the copy until its first flush.
 struct Meter {
     began: Instant,
     next_report: Instant,
-    memory_bytes: u64,
+    memory: MemorySize,
     /// Initial size of all disks without holes, in bytes.
     data_bytes: u64,
     /// Bytes read by the initial pass. `copied_again` counts the bytes read for deferred writes.
@@ -74,13 +83,13 @@ pub struct DiskSender<'a, S> {
 
 impl<'a, S: Stream> DiskSender<'a, S> {
     /// Copies `disks`, given as (slot, disk) pairs, and then the ranges written meanwhile. From now on, every completed
-    /// write must be reported to `mirror`. `memory_bytes` is used to estimate the remaining time.
+    /// write must be reported to `mirror`. `memory` is used to estimate the remaining time.
     pub fn copy(
         stream: S,
         disks: &'a [(u32, &'a dyn SourceDisk)],
         (mirror, control): (&'a Mirror, &'a Control),
         params: &Params,
-        memory_bytes: u64,
+        memory: MemorySize,
     ) -> Result<Self, ApiError> {
         let mode = CompressionMode::of_option(params.options.compression);
         let compresses = mode != CompressionMode::Off && !params.local;
@@ -100,10 +109,12 @@ impl<'a, S: Stream> DiskSender<'a, S> {
             meter: None,
             sent_bytes: 0,
         };
-        let earlier_rate = Some(params.options.link_bytes_per_s).filter(|rate| *rate > 0);
-        sender.stream.observe_queue().assume(earlier_rate);
+        sender
+            .stream
+            .observe_queue()
+            .assume(params.options.link_bytes_per_s);
         with_window(|reads| {
-            let copied = sender.send_until_first(reads, &params.migration, memory_bytes);
+            let copied = sender.send_until_first(reads, &params.migration, memory);
             copied.map_err(|error| sender.fail(error))
         })?;
         sender.buffers = Buffers::default();
@@ -123,7 +134,7 @@ impl<'a, S: Stream> DiskSender<'a, S> {
         &mut self,
         reads: &mut Reads<'_, 'a>,
         migration: &str,
-        memory_bytes: u64,
+        memory: MemorySize,
     ) -> Result<(), StreamError> {
         let offered = |(slot, disk): &(u32, &dyn SourceDisk)| OfferedDisk {
             slot: *slot,
@@ -139,7 +150,7 @@ impl<'a, S: Stream> DiskSender<'a, S> {
         self.meter = Some(Meter {
             began: Instant::now(),
             next_report: Instant::now(),
-            memory_bytes,
+            memory,
             data_bytes: offered.iter().map(|disk| disk.data_bytes).sum(),
             copied: 0,
             copied_again: 0,
@@ -197,15 +208,15 @@ impl<'a, S: Stream> DiskSender<'a, S> {
     }
 
     fn report(&self, meter: &Meter, deferred_bytes: u64) {
-        let (took, memory_bytes) = (meter.began.elapsed(), meter.memory_bytes);
+        let (took, memory) = (meter.began.elapsed(), meter.memory);
         let done = meter.copied + meter.copied_again;
         let total = done + meter.data_bytes.saturating_sub(meter.copied) + deferred_bytes;
-        let left = total - done + memory_bytes;
+        let left = total - done + memory.populated;
         let eta = (done > 0).then(|| bandwidth::time(left, bandwidth::rate(done, took)));
         self.control.report(Progress {
             phase: MigrationPhase::PreCopy.into(),
-            bytes_total: memory_bytes,
-            bytes_remaining: memory_bytes,
+            bytes_total: memory.total,
+            bytes_remaining: memory.total,
             bandwidth_bytes_per_s: meter::reported_rate(self.sent_bytes, took),
             eta_ms: eta.map_or(0, |eta| u64::try_from(eta.as_millis()).unwrap_or(u64::MAX)),
             disks: Some(SnapshotProgress {

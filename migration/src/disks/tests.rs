@@ -199,13 +199,15 @@ fn mirror_with(
     thread::scope(|scope| {
         let received = scope.spawn(|| receive(other, to));
         let guest = scope.spawn(during_pass);
-        let sent = DiskSender::copy(one, &disks, (mirror, &control), &params(), 0).and_then(|sender| {
-            let follows = scope.spawn(|| sender.follow());
-            guest.join().expect("no panic");
-            after_pass();
-            let finished = mirror.finish();
-            follows.join().expect("no panic").and(finished)
-        });
+        let sent = DiskSender::copy(one, &disks, (mirror, &control), &params(), Default::default()).and_then(
+            |sender| {
+                let follows = scope.spawn(|| sender.follow());
+                guest.join().expect("no panic");
+                after_pass();
+                let finished = mirror.finish();
+                follows.join().expect("no panic").and(finished)
+            },
+        );
         [sent, received.join().expect("no panic")]
     })
 }
@@ -279,7 +281,7 @@ fn a_write_that_races_with_hole_detection_is_copied() {
     let (one, other) = UnixStream::pair().unwrap();
     thread::scope(|scope| {
         scope.spawn(|| receive(other, &to));
-        DiskSender::copy(one, &disks, (&mirror, &control), &params(), 0).unwrap();
+        DiskSender::copy(one, &disks, (&mirror, &control), &params(), Default::default()).unwrap();
     });
     assert!(to.content() == from.content());
     assert_eq!(to.written.into_inner(), BLOCK, "zero blocks are not written");
@@ -325,7 +327,7 @@ fn uncapped_copy_is_not_charged_to_the_rate_limiter() {
     thread::scope(|scope| {
         // The receiver ends when the sender is dropped.
         scope.spawn(|| drop(receive(other, &to)));
-        DiskSender::copy(one, &disks, (&mirror, &control), &params(), 0).unwrap();
+        DiskSender::copy(one, &disks, (&mirror, &control), &params(), Default::default()).unwrap();
     });
     assert_eq!(control.rate_limiter(None).charge(0), Duration::ZERO);
 }
@@ -666,7 +668,7 @@ fn copy_over_slow_link(compression: Compression, decompresses: bool) -> (Vec<u8>
     let (mut copy, mut wire_bytes) = (vec![0; 24 * MIB], 0);
     thread::scope(|scope| {
         scope.spawn(|| {
-            DiskSender::copy(one, &disks, (&mirror, &control), &params, 0)
+            DiskSender::copy(one, &disks, (&mirror, &control), &params, Default::default())
                 .map(drop)
                 .unwrap()
         });

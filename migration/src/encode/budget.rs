@@ -38,10 +38,11 @@ pub struct QueueGauge {
 }
 
 impl QueueGauge {
-    /// Assumes `rate`, in bytes per second, unless the gauge has one. Like a measured one, it rises while there is no queue.
-    pub fn assume(&mut self, rate: Option<u64>) {
-        if self.rate.is_none() {
-            (self.rate, self.is_assumed) = (rate, true);
+    /// Assumes `rate`, in bytes per second, unless it is 0 or the gauge has one. Like a measured one, it rises while there is
+    /// no queue.
+    pub fn assume(&mut self, rate: u64) {
+        if self.rate.is_none() && rate > 0 {
+            (self.rate, self.is_assumed) = (Some(rate), true);
         }
     }
 

@@ -13,7 +13,8 @@
 //! load takes effect within a few batches.
 //!
 //! The levels above [`Level::ZSTD`] save a few percent for several times the work. They are used only while the worker
-//! does not wait for a processor, because guests come first.
+//! does not wait for a processor, because guests come first, and only if no recent batch had to do with a weaker level,
+//! where the same work would have saved more.
 
 use std::time::Duration;
 
@@ -58,6 +59,8 @@ const LEVELS: [(Level, u64); 5] = [
 const ASSUMED_NS_PER_KIB: u64 = 2_500;
 /// The least share of its time, in percent, in which a worker must have a processor to use the strong levels.
 const IDLE_PERCENT_MIN: u64 = 80;
+/// The number of batches for which the strong levels are not used after one that had no time for [`Level::ZSTD`].
+const FRUGAL_BATCHES: u32 = 16;
 
 /// Measurements of one compression.
 #[derive(Clone, Copy, Debug)]
@@ -79,6 +82,8 @@ pub struct Selector {
     elapsed: u64,
     /// The same without the waits.
     running: u64,
+    /// The number of batches that must still do without the strong levels.
+    frugal_batches: u32,
 }
 
 impl Default for Selector {
@@ -86,6 +91,7 @@ impl Default for Selector {
         Self {
             elapsed: ASSUMED_NS_PER_KIB,
             running: ASSUMED_NS_PER_KIB,
+            frugal_batches: 0,
         }
     }
 }
@@ -96,9 +102,13 @@ impl Selector {
         let has_idle_processor = self.running * 100 >= self.elapsed * IDLE_PERCENT_MIN;
         let usual_ns = u128::from(self.running) * bytes.div_ceil(1024) as u128;
         let fits = |percent: u64| usual_ns * u128::from(percent) / 100 < budget.as_nanos();
+        self.frugal_batches = match fits(100) {
+            true => self.frugal_batches.saturating_sub(1),
+            false => FRUGAL_BATCHES,
+        };
+        let may_be_strong = has_idle_processor && self.frugal_batches == 0;
         let mut strongest_first = LEVELS.into_iter().rev();
-        let found =
-            strongest_first.find(|&(_, percent)| (percent <= 100 || has_idle_processor) && fits(percent));
+        let found = strongest_first.find(|&(_, percent)| (percent <= 100 || may_be_strong) && fits(percent));
         if found.is_none() && !budget.is_zero() {
             // The worker may have become faster, which only a compression can show.
             self.elapsed -= self.elapsed / 512;

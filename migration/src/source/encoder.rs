@@ -82,9 +82,9 @@ impl Encoder {
         }
     }
 
-    /// The rate that a stream assumes until it has measured its own, in bytes per second.
-    pub fn assumed_rate(&self) -> Option<u64> {
-        Some(self.earlier_rate / u64::from(self.streams)).filter(|rate| *rate > 0)
+    /// The rate that a stream assumes until it has measured its own, in bytes per second; 0 if unknown.
+    pub fn assumed_rate(&self) -> u64 {
+        self.earlier_rate / u64::from(self.streams)
     }
 
     /// The requested mode, as far as the target supports it.

@@ -45,7 +45,7 @@ impl<'c, S: Stream> PageStream<'c, S> {
     }
 
     /// For how long a batch of `bytes` may be compressed. The stream's rate is `assumed` until it has been measured.
-    pub fn budget(&mut self, bytes: usize, assumed: Option<u64>) -> Duration {
+    pub fn budget(&mut self, bytes: usize, assumed: u64) -> Duration {
         let gauge = self.framed.observe_queue();
         gauge.assume(assumed);
         gauge.budget(bytes)

@@ -8,7 +8,7 @@ use std::thread;
 use std::time::Instant;
 
 use drover_migration::Control;
-use drover_migration::disks::{DiskReceiver, DiskSender, Mirror, SourceDisk, TargetDisk};
+use drover_migration::disks::{DiskReceiver, DiskSender, MemorySize, Mirror, SourceDisk, TargetDisk};
 use drover_migration::source::Params;
 use drover_migration::target::Received;
 use drover_migration::transport::{IDLE_TIMEOUT, Stream};
@@ -88,7 +88,11 @@ pub(super) fn send<S: Stream, T>(
         disk.set_mirror(Some((mirror.clone(), *slot)));
     }
     let stop = || mirror.fail(ApiError::new(Code::Cancelled, "the migration has ended"));
-    let copied = DiskSender::copy(stream, &sources, (&mirror, control), params, vm.memory().bytes());
+    let memory = MemorySize {
+        total: vm.memory().bytes(),
+        populated: super::forecast::populated(vm.memory()),
+    };
+    let copied = DiskSender::copy(stream, &sources, (&mirror, control), params, memory);
     let result = copied.and_then(|sender| {
         let engine = (machine, params.migration.as_str(), control);
         beside(engine, || sender.follow(), || migrate(&mirror), |_| stop())

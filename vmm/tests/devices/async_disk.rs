@@ -478,7 +478,14 @@ fn a_write_in_flight_when_a_move_begins_reaches_the_copy() {
             receiver.unwrap().follow(drop).unwrap();
         });
         let (disks, control) = ([(1, &read as &dyn SourceDisk)], Control::new(drop));
-        let sender = DiskSender::copy(near, &disks, (&mirror, &control), &move_params(), 0).unwrap();
+        let sender = DiskSender::copy(
+            near,
+            &disks,
+            (&mirror, &control),
+            &move_params(),
+            Default::default(),
+        )
+        .unwrap();
         read.write_at(&[9; 4096], 0).unwrap();
         storage.release();
         guest.expect(0..1, OK);

@@ -156,11 +156,11 @@ fn assumed_rate_compresses_the_first_batch_and_yields_to_a_faster_link() {
     let mut gauge = QueueGauge::default();
     let level = |gauge: &QueueGauge| Selector::default().choose(BATCH, gauge.budget(BATCH));
     assert_eq!(level(&gauge), None);
-    gauge.assume(Some(50 * MIB));
+    gauge.assume(50 * MIB);
     assert_eq!((level(&gauge), gauge.rate()), (Some(Level::ZSTD), None));
     for step in 0..20 {
         gauge.observe(Duration::from_millis(step), SendQueue::default());
-        gauge.assume(Some(50 * MIB));
+        gauge.assume(50 * MIB);
     }
     assert_eq!(level(&gauge), None);
 }
@@ -181,5 +181,17 @@ fn worker_that_waits_for_a_processor_uses_no_strong_level() {
     assert_eq!(
         [600, 900].map(level_after),
         [Level::Zstd(6), Level::ZSTD].map(Some)
+    );
+}
+
+#[test]
+fn strong_levels_pause_after_a_batch_that_had_too_little_time() {
+    let mut selector = Selector::default();
+    let mut choose = |ms| selector.choose(1 << 20, Duration::from_millis(ms));
+    assert_eq!([choose(1_000), choose(0)], [Some(Level::Zstd(6)), None]);
+    let later: Vec<_> = (0..FRUGAL_BATCHES).map(|_| choose(1_000)).collect();
+    assert_eq!(
+        [later.first(), later.last()],
+        [Some(&Some(Level::ZSTD)), Some(&Some(Level::Zstd(6)))]
     );
 }
