@@ -2,6 +2,7 @@
 //!
 //! ```text
 //!  sampling the running guest      W(t) = bytes of distinct pages that it writes within t, measured for a few t
+//!  moving disks                    are copied first, each at its own compression; the deadline runs meanwhile
 //!  round 1                         sends the populated memory, takes t1 = populated / B + R
 //!  round k                         sends D = W(t) of the round before; with throttle p, W((1 - p) t)
 //!                                  and less still where the page streams take processors from the vCPUs
@@ -156,8 +157,33 @@ pub struct ForecastInput {
     pub bandwidth: u64,
     /// The ways in which its pages can be sent. Empty: only whole.
     pub packings: Vec<Packing>,
+    /// The disks that move with the VM.
+    pub disks: Vec<MovingDisk>,
     /// The parts of the blackout other than pages.
     pub costs: Costs,
+}
+
+impl ForecastInput {
+    /// The bandwidth within the migration's limit, in bytes per second.
+    fn wire(&self, intent: &Intent) -> u64 {
+        self.bandwidth.min(intent.bandwidth.unwrap_or(u64::MAX))
+    }
+
+    /// The time in which the disks are copied.
+    fn disk_time(&self, intent: &Intent) -> Duration {
+        let wire = self.wire(intent);
+        let copy = |disk: &MovingDisk| time(disk.bytes, Packing::fastest(&disk.packings, wire).rate(wire));
+        (self.disks.iter().map(copy)).fold(Duration::ZERO, Duration::saturating_add)
+    }
+}
+
+/// A disk that is copied before the first round.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct MovingDisk {
+    /// Its size without holes, in bytes.
+    pub bytes: u64,
+    /// The ways in which its data can be sent. Empty: only whole.
+    pub packings: Vec<Packing>,
 }
 
 /// The source's processors and the threads that share them. With the default, the streams do not slow the guest down.
@@ -272,7 +298,7 @@ pub fn simulate(input: &ForecastInput, intent: &Intent, round_trip: Duration) ->
 }
 
 fn simulate_with(input: &ForecastInput, intent: &Intent, assumptions: Assumptions) -> Estimate {
-    let wire = input.bandwidth.min(intent.bandwidth.unwrap_or(u64::MAX)).max(1);
+    let wire = input.wire(intent).max(1);
     let packing = Packing::fastest(&input.packings, wire);
     let mut simulation = Simulation {
         input,
@@ -282,7 +308,7 @@ fn simulate_with(input: &ForecastInput, intent: &Intent, assumptions: Assumption
         link: packing.rate(wire),
         meter: Meter::default(),
         round_trip: assumptions.round_trip,
-        elapsed: assumptions.round_trip,
+        elapsed: assumptions.round_trip.saturating_add(input.disk_time(intent)),
         allowed_at: None,
         bytes: 0,
         round: 0,
@@ -388,7 +414,12 @@ impl Simulation<'_> {
         let unsent = u128::from(self.link).saturating_mul(over) / 1_000_000_000;
         let unsent = u64::try_from(unsent).unwrap_or(u64::MAX).min(self.bytes);
         self.bytes -= unsent;
-        self.elapsed = self.elapsed.min(deadline);
+        // A post-copy cannot begin before the disks have arrived.
+        let earliest = match self.intent.post_copy {
+            true => self.input.disk_time(self.intent),
+            false => Duration::ZERO,
+        };
+        self.elapsed = self.elapsed.min(deadline.max(earliest));
         unsent
     }
 
@@ -536,7 +567,7 @@ fn inputs_of(input: &ForecastInput, round_trip: Duration) -> v1::ForecastInputs 
     }
 }
 
-/// Adds a step that comes before the rounds, such as copying disks, to the total time and its range.
+/// Adds a step that comes before the rounds, such as starting the dirty log, to the total time and its range.
 pub fn add_step(forecast: &mut v1::Forecast, length_ms: u64) {
     forecast.total_ms = forecast.total_ms.saturating_add(length_ms);
     forecast.total_range_ms = forecast
@@ -554,8 +585,8 @@ pub fn forecast(input: &ForecastInput, intent: &Intent, round_trip: Duration) ->
     let windows = input.working_set.windows();
     let millis32 = |length: Duration| u32::try_from(length.as_millis()).unwrap_or(u32::MAX);
     v1::Forecast {
-        disk_bytes: 0,
-        disk_ms: 0,
+        disk_bytes: input.disks.iter().map(|disk| disk.bytes).sum(),
+        disk_ms: millis(input.disk_time(intent)),
         memory_bytes: input.memory,
         populated_bytes: input.populated,
         dirty_bytes_per_s: windows
@@ -569,7 +600,7 @@ pub fn forecast(input: &ForecastInput, intent: &Intent, round_trip: Duration) ->
                 bytes: window.bytes,
             })
             .collect(),
-        bandwidth_bytes_per_s: input.bandwidth.min(intent.bandwidth.unwrap_or(u64::MAX)),
+        bandwidth_bytes_per_s: input.wire(intent),
         max_downtime_ms: millis32(intent.max_downtime),
         converges: estimate.ended.is_ok(),
         // Drop the rules' advice, which is based on one round. The suggestions come from full simulations.

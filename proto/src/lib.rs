@@ -83,6 +83,11 @@ impl v1::Migration {
     pub fn is_upgrade(&self) -> bool {
         self.from == self.to
     }
+
+    /// Whether its options limit its bandwidth, so that its rate says nothing about the link.
+    pub fn is_capped(&self) -> bool {
+        self.options.is_some_and(|options| options.bandwidth_mib_s > 0)
+    }
 }
 
 impl v1::Volume {

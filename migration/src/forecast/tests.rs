@@ -27,8 +27,36 @@ fn hot(hot: u64, per_s: u64) -> ForecastInput {
         threads: Threads::default(),
         bandwidth: 500 * MIB,
         packings: Vec::new(),
+        disks: Vec::new(),
         costs: Costs::default(),
     }
+}
+
+#[test]
+fn the_copy_of_the_disks_counts_towards_the_deadline() {
+    let input = ForecastInput {
+        disks: vec![MovingDisk {
+            bytes: 5_000 * MIB,
+            packings: Vec::new(),
+        }],
+        ..hot(0, 0)
+    };
+    let within = |seconds, post_copy| Intent {
+        deadline: Some(Duration::from_secs(seconds)),
+        post_copy,
+        ..Intent::default()
+    };
+    let in_time = forecast(&input, &within(13, false), Duration::ZERO);
+    assert_eq!((in_time.disk_ms, in_time.total_ms / 1_000), (10_000, 12));
+    assert!(in_time.converges);
+
+    let late = forecast(&input, &within(4, false), Duration::ZERO);
+    assert_eq!((late.converges, late.total_ms, late.bytes), (false, 4_000, 0));
+    // 6,024 MiB must arrive within four seconds.
+    assert_eq!(late.bandwidth_bytes_per_s_needed / MIB / 10, 150);
+
+    let switched = forecast(&input, &within(4, true), Duration::ZERO);
+    assert_eq!((switched.post_copy_ms, switched.total_ms / 1_000), (2_048, 12));
 }
 
 #[test]
@@ -293,6 +321,7 @@ prop_compose! {
             .collect();
         ForecastInput {
             packings: Vec::new(),
+            disks: Vec::new(),
             memory,
             populated,
             working_set: WorkingSet::new(&windows, memory),

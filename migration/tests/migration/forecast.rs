@@ -144,6 +144,7 @@ proptest! {
             threads: Threads::default(),
             bandwidth: bandwidth * MIB,
             packings: Vec::new(),
+            disks: Vec::new(),
             costs: Costs::default(),
         };
         let intent = Intent { max_downtime: Duration::from_millis(max_downtime), max_throttle, ..Intent::default() };

@@ -5,11 +5,12 @@
 use std::io;
 use std::time::{Duration, Instant};
 
-use drover_migration::bandwidth;
 use drover_migration::convergence::{Flush, Intent};
 use drover_migration::disks::{AlignedBuffer, SourceDisk};
 use drover_migration::encode::selector::CompressionMode;
-use drover_migration::forecast::{self, BANDWIDTH_DEFAULT, ForecastInput, Packing, Threads, WorkingSet};
+use drover_migration::forecast::{
+    self, BANDWIDTH_DEFAULT, ForecastInput, MovingDisk, Packing, Threads, WorkingSet,
+};
 use drover_migration::source;
 use drover_proto::ApiError;
 use drover_proto::v1::{Forecast, ForecastRequest};
@@ -130,7 +131,16 @@ pub fn make(machine: &Machine, request: &ForecastRequest) -> Result<Forecast, Ap
     );
     let mode = CompressionMode::of_option(options.compression);
     let workers = streams.min(processors / 2).max(1);
+    let disks = disks_in(vm, &request.disk_slots)?;
+    let moving = |disk: &dyn SourceDisk| {
+        let deadline = Instant::now() + SAMPLE_TIME_MAX.div_f64(disks.len() as f64);
+        MovingDisk {
+            bytes: disk.data_bytes(),
+            packings: Packing::measure(mode, &sample(disk, deadline), workers),
+        }
+    };
     let input = ForecastInput {
+        disks: disks.iter().map(|(_, disk)| moving(disk.as_ref())).collect(),
         packings: Packing::measure(
             mode,
             &sample(&MemoryContent(memory), Instant::now() + SAMPLE_TIME_MAX),
@@ -159,19 +169,8 @@ pub fn make(machine: &Machine, request: &ForecastRequest) -> Result<Forecast, Ap
     let intent = Intent::from_options(&options);
     let round_trip = Duration::from_micros(request.round_trip_us);
     let mut forecast = forecast::forecast(&input, &intent, round_trip);
-    let disks = disks_in(vm, &request.disk_slots)?;
-    forecast.disk_bytes = disks.iter().map(|(_, disk)| disk.data_bytes()).sum();
-    let link = forecast.bandwidth_bytes_per_s;
-    let copy_time = |disk: &dyn SourceDisk| {
-        let deadline = Instant::now() + SAMPLE_TIME_MAX.div_f64(disks.len() as f64);
-        let packings = Packing::measure(mode, &sample(disk, deadline), workers);
-        bandwidth::time(disk.data_bytes(), Packing::fastest(&packings, link).rate(link))
-    };
-    let disk_time: Duration = disks.iter().map(|(_, disk)| copy_time(disk.as_ref())).sum();
-    forecast.disk_ms = u64::try_from(disk_time.as_millis()).unwrap_or(u64::MAX);
     let log_start_ms = u64::try_from(log_start.as_millis()).unwrap_or(u64::MAX);
     forecast.inputs.get_or_insert_default().log_start_ms = log_start_ms;
-    let before_rounds_ms = forecast.disk_ms.saturating_add(log_start_ms);
-    forecast::add_step(&mut forecast, before_rounds_ms);
+    forecast::add_step(&mut forecast, log_start_ms);
     Ok(forecast)
 }

@@ -75,6 +75,7 @@ fn forecast_input(core: &mut Core, request: &ForecastRequest) -> Result<Forecast
     Ok(ForecastInput {
         threads: Threads::default(),
         packings: Vec::new(),
+        disks: Vec::new(),
         memory: MEMORY_BYTES,
         populated: MEMORY_BYTES,
         working_set: core.running_guest()?.working_set(),

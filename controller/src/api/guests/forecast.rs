@@ -207,6 +207,8 @@ async fn ask_vmm(
         Code::PostCopyUnavailable.as_str().clone_into(&mut reason.code);
         reason.message = format!("{}; without it: {}", why.message, reason.message);
     }
+    let timeout_ms = (call.api.consensus).read(|state| state.settings().switchover_timeout_ms);
+    abort_after_late_disks(&mut forecast, found.options.deadline_ms, timeout_ms);
     let memory = &call.api.memory.forecasts;
     memory.insert(
         with_policy(call, asked),
@@ -217,6 +219,22 @@ async fn ask_vmm(
     Ok(forecast)
 }
 
+/// The leader waits only `timeout_ms` for the post-copy that a deadline requests, and none begins while disks are copied.
+fn abort_after_late_disks(forecast: &mut Forecast, deadline_ms: u64, timeout_ms: u64) {
+    let end_ms = deadline_ms.saturating_add(timeout_ms);
+    if deadline_ms == 0 || !forecast.post_copy || forecast.disk_ms <= end_ms {
+        return;
+    }
+    let message = format!(
+        "the disks need {} ms, and a post-copy cannot begin before they have arrived; the deadline is {deadline_ms} ms",
+        forecast.disk_ms
+    );
+    forecast.reason = Some(ApiError::new(Code::DeadlineExceeded, message).into());
+    (forecast.converges, forecast.post_copy) = (false, false);
+    (forecast.total_ms, forecast.post_copy_ms, forecast.bytes) = (end_ms, 0, 0);
+    (forecast.total_range_ms, forecast.blackout_range_us) = (None, None);
+}
+
 /// Recent migration bandwidth between two hosts, in bytes/s. Skips migrations capped by an option or a former host limit.
 fn link_bandwidth(state: &State, one: &str, other: &str, plaintext: bool) -> Option<u64> {
     let between = |from: &str, to: &str| (from == one && to == other) || (from == other && to == one);
@@ -225,12 +243,9 @@ fn link_bandwidth(state: &State, one: &str, other: &str, plaintext: bool) -> Opt
         .migrations()
         .rev()
         .filter(|migration| {
-            let capped = migration
-                .options
-                .is_some_and(|options| options.bandwidth_mib_s > 0);
             migration.phase() == MigrationPhase::Done
                 && between(&migration.from, &migration.to)
-                && !capped
+                && !migration.is_capped()
                 && !former_limits.affected(migration)
         })
         .filter_map(|migration| migration.receipt.as_ref());
@@ -287,29 +302,21 @@ mod tests {
     }
 
     #[test]
-    fn bandwidth_estimate_ignores_migrations_of_mostly_zero_pages() {
-        let with_zeros = |zero_pages| Receipt {
-            total_ms: 1_000,
-            bytes: 256 << 20,
-            pages: 1 << 16,
-            zero_pages,
-            ..Receipt::default()
-        };
-        assert_eq!(transfer_rate(&with_zeros(1 << 20)), Some(256 << 20));
-        assert_eq!(transfer_rate(&with_zeros(1 << 26)), None);
-    }
-
-    #[test]
-    fn latency_correction_at_most_doubles_the_bandwidth_estimate() {
-        let over = |round_trip_us| Receipt {
-            total_ms: 1_000,
-            bytes: 400 << 20,
-            rounds: 10,
-            round_trip_us,
-            ..Receipt::default()
-        };
-        assert_eq!(transfer_rate(&over(20_000)), Some(500 << 20));
-        assert_eq!(transfer_rate(&over(u64::MAX)), Some(800 << 20));
+    fn post_copy_does_not_save_a_migration_whose_disks_arrive_long_after_its_deadline() {
+        for (deadline_ms, converges) in [(0, true), (1_000, false), (55_000, true)] {
+            let mut forecast = Forecast {
+                converges: true,
+                post_copy: true,
+                disk_ms: 60_000,
+                ..Forecast::default()
+            };
+            abort_after_late_disks(&mut forecast, deadline_ms, 10_000);
+            assert_eq!(
+                [forecast.converges, forecast.reason.is_none()],
+                [converges; 2],
+                "{deadline_ms}"
+            );
+        }
     }
 
     #[test]

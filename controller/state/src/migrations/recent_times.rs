@@ -4,7 +4,8 @@
 //! hosts and their links. Receipts expire: an overestimate aborts migrations, and aborted migrations yield no new
 //! measurements. Without a receipt the time is 0, and the VMM uses its own estimate.
 //!
-//! The round-trip time between two hosts is used only for forecasts, because a migration measures its own.
+//! The rate and the round-trip time of a link come from its newest receipt, and do not expire, because a migration measures
+//! its own. It needs the rate only for its first batches, and the round-trip time is used only for forecasts.
 
 use drover_proto::v1::{Blackout, Migration, MigrationOptions, Receipt};
 
@@ -41,10 +42,7 @@ pub(crate) fn set_times(state: &State, from: &str, to: &str, now_ms: u64, option
     (options.commit_us, options.pause_us, options.state_us) = (time(COMMIT), time(PAUSE), time(STATE));
     if state.feature_level() >= LINK_RATES {
         options.link_bytes_per_s = newest_of_link(state, from, to, |migration| {
-            let is_capped = migration
-                .options
-                .is_some_and(|options| options.bandwidth_mib_s > 0);
-            transfer_rate(migration.receipt.as_ref().filter(|_| !is_capped)?)
+            transfer_rate(migration.receipt.as_ref().filter(|_| !migration.is_capped())?)
         });
     }
 }

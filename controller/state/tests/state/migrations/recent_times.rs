@@ -2,9 +2,9 @@
 
 use drover_proto::Code;
 use drover_proto::v1::command::Kind;
-use drover_proto::v1::{Blackout, FinishMigration, RaiseFeatureLevel, Receipt};
+use drover_proto::v1::{Blackout, FinishMigration, MigrationPhase, RaiseFeatureLevel, Receipt};
 use drover_state::levels::{LINK_RATES, ROUTE_TIMES};
-use drover_state::{State, round_trip_us, rows_visited};
+use drover_state::{State, round_trip_us, rows_visited, transfer_rate};
 
 use crate::common::*;
 
@@ -144,4 +144,52 @@ fn plan_has_the_rate_of_the_last_long_migration_over_its_link() {
         });
         assert_eq!(rates_mib_s, expected);
     }
+}
+
+#[test]
+fn bandwidth_estimate_ignores_migrations_of_mostly_zero_pages() {
+    let with_zeros = |zero_pages| Receipt {
+        total_ms: 1_000,
+        bytes: 256 << 20,
+        pages: 1 << 16,
+        zero_pages,
+        ..Receipt::default()
+    };
+    assert_eq!(transfer_rate(&with_zeros(1 << 20)), Some(256 << 20));
+    assert_eq!(transfer_rate(&with_zeros(1 << 26)), None);
+}
+
+#[test]
+fn latency_correction_at_most_doubles_the_bandwidth_estimate() {
+    let over = |round_trip_us| Receipt {
+        total_ms: 1_000,
+        bytes: 400 << 20,
+        rounds: 10,
+        round_trip_us,
+        ..Receipt::default()
+    };
+    assert_eq!(transfer_rate(&over(20_000)), Some(500 << 20));
+    assert_eq!(transfer_rate(&over(u64::MAX)), Some(800 << 20));
+}
+
+#[test]
+fn a_capped_migration_leaves_the_rate_of_its_link_unknown() {
+    let mut c = cluster(LINK_RATES);
+    let Kind::PlanMigration(mut capped) = plan("vm1", "host2") else {
+        unreachable!("it is a plan")
+    };
+    capped.options.get_or_insert_default().bandwidth_mib_s = 100;
+    let id = c.ok(Kind::PlanMigration(capped)).migration.unwrap().id;
+    c.ok(advance(&id, MigrationPhase::Preparing, ""));
+    c.ok(advance(&id, MigrationPhase::PreCopy, "127.0.0.1:9000"));
+    c.ok(commit(&id, "host2", "vm1", c.epoch("vm1") + 1));
+    let receipt = Some(Receipt {
+        total_ms: 1_000,
+        bytes: 100 << 20,
+        blackout_us: Some(Blackout::default()),
+        ..Receipt::default()
+    });
+    c.ok(Kind::FinishMigration(FinishMigration { id, receipt }));
+    let planned = c.ok(plan("vm1", "host1")).migration.unwrap();
+    assert_eq!(planned.options.unwrap().link_bytes_per_s, 0);
 }
