@@ -46,9 +46,9 @@ fn remedies(forecast: &ForecastView) -> Option<String> {
 fn course(forecast: &ForecastView, limit_mib_s: Option<u64>) -> Vec<(&'static str, String)> {
     let watched = forecast.windows.last().map_or(0, |window| window.us);
     let source = match forecast.bandwidth_source {
-        _ if limit_mib_s == Some(forecast.bandwidth_bytes_per_s >> 20) => "the migration's bandwidth limit",
+        _ if limit_mib_s == Some(forecast.bandwidth_bytes_per_s >> 20) => "the bandwidth limit",
         BandwidthSource::Measured => "measured in previous migrations between the hosts",
-        BandwidthSource::Assumed => "assumed, no previous migration in this direction",
+        BandwidthSource::Assumed => "assumed, because no migration has measured this link yet",
     };
     let mut fields = vec![
         (

@@ -156,7 +156,11 @@ impl Detailed for MigrationView {
         }
         if let Some(receipt) = &self.receipt {
             if let Some(disks) = receipt.disks {
-                let sent = format!("{} in {}", bytes(disks.bytes), millis(disks.copy_ms));
+                let sent = format!(
+                    "{} before compression, in {}",
+                    bytes(disks.bytes),
+                    millis(disks.copy_ms)
+                );
                 fields.push(("disks sent", sent));
             }
             let blackout = &receipt.blackout_us;

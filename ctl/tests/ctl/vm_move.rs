@@ -46,6 +46,20 @@ fn a_move_that_copies_nothing_says_so() {
 }
 
 #[test]
+fn a_move_names_the_options_that_only_a_live_migration_has() {
+    let mut copied = operation(Succeeded);
+    copied.subjects.push("volume/data".to_owned());
+    let fake = cluster(v1::VmState::Stopped, vec![copied]);
+    let ended = fake.run("migrate vm1 host2 --bandwidth 8 --compression off");
+    assert!(
+        ended.stderr.contains("without --bandwidth or --compression"),
+        "{ended:?}"
+    );
+    let ended = fake.run("migrate vm1 host2");
+    assert!(!ended.stderr.contains("without"), "{ended:?}");
+}
+
+#[test]
 fn a_detached_move_names_its_operation() {
     let fake = cluster(v1::VmState::Stopped, vec![operation(Running)]);
     let ended = fake.run("migrate vm1 --detach");

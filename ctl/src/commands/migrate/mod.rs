@@ -59,7 +59,7 @@ pub struct MigrateArgs {
     /// Number of TCP streams for pages, 1 to 16 [default: automatic]
     #[arg(long, value_parser = parse_streams, value_name = "N")]
     pub streams: Option<u32>,
-    /// Compress pages: auto, off, lz4 or zstd
+    /// Compress the data: auto, off, lz4 or zstd
     #[arg(
         long,
         value_enum,
@@ -221,10 +221,19 @@ pub async fn migrate(session: &Session, args: MigrateArgs) -> Result<()> {
         to: new.to.clone().unwrap_or_default(),
         pool: new.pool.clone().unwrap_or_default(),
     };
+    let live_only = [
+        ("--bandwidth", bandwidth.is_some()),
+        ("--compression", compression != Compression::default()),
+        ("--deadline", deadline.is_some()),
+    ];
+    let ignored: Vec<&str> = live_only
+        .into_iter()
+        .filter_map(|(name, is_given)| is_given.then_some(name))
+        .collect();
     let planned = match start(session, new).await {
         Err(refusal) if refusal.code == Code::VmState.as_str() => {
             let deadline = (!detach).then(|| timeout.deadline());
-            return stopped_vm::run(session, as_stopped, refusal, deadline).await;
+            return stopped_vm::run(session, as_stopped, refusal, deadline, &ignored).await;
         }
         planned => planned?,
     };

@@ -222,7 +222,10 @@ fn details(migration: &MigrationView) -> String {
     }
     // Last, since a narrow terminal cuts the end off.
     if progress.bandwidth_bytes_per_s > 0 {
-        parts.push(format!("link {}/s", bytes(progress.bandwidth_bytes_per_s)));
+        parts.push(format!(
+            "{}/s before compression",
+            bytes(progress.bandwidth_bytes_per_s)
+        ));
     }
     parts.join(", ")
 }
@@ -301,7 +304,7 @@ mod tests {
             assert!(text.contains(part), "{text}");
         }
         assert!(
-            !text.contains("link"),
+            !text.contains("compression"),
             "an unknown rate is not shown as 0: {text}"
         );
     }

@@ -7,14 +7,17 @@ use crate::commands::Session;
 use crate::commands::operation::follow::{until_succeeded_or_cancel, with_wait_hint};
 use crate::commands::volume_move::warn_of_failover_obstacle;
 use crate::failure::{CliError, Result};
+use crate::output::Output;
 use crate::wait::{Deadline, Wait};
 
-/// Moves the VM whose live migration got `refusal`, and waits for that if there is a deadline.
+/// Moves the VM whose live migration got `refusal`, and waits for that if there is a deadline. `ignored` names the given
+/// options that would have changed a live migration's copy.
 pub async fn run(
     session: &Session,
     request: v1::MoveVmRequest,
     refusal: CliError,
     deadline: Option<Deadline>,
+    ignored: &[&str],
 ) -> Result<()> {
     let (client, name) = (&session.client, request.vm.clone());
     let begun = match client.ask::<rpc::MoveVm>(request).await {
@@ -31,6 +34,12 @@ pub async fn run(
         .subjects
         .iter()
         .any(|subject| subject.starts_with("volume/"));
+    if has_volume && !ignored.is_empty() {
+        let options = ignored.join(" or ");
+        Output::warn(&format!(
+            "{name} does not run, so its volumes move without {options}"
+        ));
+    }
     let nothing_moved = (begun.state == OperationState::Succeeded && !has_volume).then(|| {
         format!("no data was moved: {name} does not run, and its volumes need no copy; it gets a host when it starts")
     });
