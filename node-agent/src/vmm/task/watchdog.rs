@@ -6,13 +6,13 @@
 //! While no heartbeat is answered, the agent sends invalid grants instead. Unless the keeper extends the host's lease, its
 //! VMs may be failing over, and a hung VMM would keep their disks locked.
 //!
-//! A new VMM gets no grant before its first answer. Until then, only the seconds count in which it neither computes nor waits
-//! for a file. A start that is merely slow is left to the leader, whose deadline grows with each attempt.
+//! A new VMM gets no grant before its first answer. Until then, only the seconds count in which it neither computes nor may
+//! wait for a disk. A start that is merely slow is left to the leader, whose deadline grows with each attempt.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use drover_proto::v1::{MigrationPhase, VmDesired, VmRole};
+use drover_proto::v1::{MigrationPhase, VmDesired, VmRole, Volume};
 use tokio::sync::watch;
 use tokio::time::sleep;
 
@@ -33,8 +33,10 @@ const KILL_EXCUSED_S: u32 = 300;
 const SETTLE_S: u32 = 5;
 /// The state of a thread that runs or waits for a processor.
 const RUNNABLE: char = 'R';
-/// The state of a thread that waits for a disk or a network file system.
+/// The state of a thread that waits for a file.
 const UNINTERRUPTIBLE: char = 'D';
+/// The state of a thread that waits for anything else, which may be the answer of Ceph or of an NBD server.
+const SLEEPING: char = 'S';
 
 /// Classification of a one-second step in which the VMM did not answer.
 #[derive(Clone, Copy)]
@@ -181,8 +183,11 @@ async fn next_step(context: &Context, vmm: &VmmHandle) -> Step {
         vm.volumes.iter().any(|volume| is_out(&volume.pool))
     });
     let is_starting = *vmm.liveness.borrow() == Liveness::Starting;
+    let is_file =
+        |volume: &Volume| (pools.iter()).any(|pool| pool.name == volume.pool && pool.kind.is_empty());
     let busy: &[char] = match is_starting {
-        true => &[RUNNABLE, UNINTERRUPTIBLE],
+        true if is_desired(context, vmm, |vm| vm.volumes.iter().all(is_file)) => &[RUNNABLE, UNINTERRUPTIBLE],
+        true => &[RUNNABLE, UNINTERRUPTIBLE, SLEEPING],
         false => &[RUNNABLE],
     };
     match lacks_pool || context.processes.has_thread_in(vmm, busy).await {

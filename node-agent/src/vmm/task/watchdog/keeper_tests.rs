@@ -64,7 +64,7 @@ fn silent_vmm(context: &mut Context) -> Arc<VmmHandle> {
     let link = context.processes.link(&folder, None);
     let vmm = VmmHandle::with_confirmation(VmmId::start("vm1", 1), folder, link, true);
     vmm.liveness.send_replace(Liveness::Awaited { lease_end_ns: 0 });
-    context.processes = Arc::new(Killable('S'));
+    context.processes = Arc::new(Killable(SLEEPING));
     let mut spec = VmSpec::default();
     spec.set_restart(RestartPolicy::OnFailure);
     context.desired.lock().unwrap().vms.push(VmDesired {
@@ -136,20 +136,25 @@ async fn watchdog_tolerates_a_post_copy_stall_while_the_lease_is_extended() {
 }
 
 #[tokio::test]
-async fn new_vmm_that_never_answers_is_killed_unless_it_computes_or_waits_for_a_file() {
+async fn new_vmm_that_never_answers_is_killed_unless_it_computes_or_may_wait_for_a_disk() {
     let (mut context, _files) = idle_agent().await;
     let vmm = silent_vmm(&mut context);
     vmm.liveness.send_replace(Liveness::Starting);
-    for (state, hangs) in [
-        ('S', true),
-        ('T', true),
-        (RUNNABLE, false),
-        (UNINTERRUPTIBLE, false),
+    for (state, has_export, hangs) in [
+        (SLEEPING, false, true),
+        (SLEEPING, true, false),
+        ('T', true, true),
+        (RUNNABLE, false, false),
+        (UNINTERRUPTIBLE, false, false),
     ] {
         context.processes = Arc::new(Killable(state));
+        context.desired.lock().unwrap().vms[0].volumes = Vec::from_iter(has_export.then(Volume::default));
         let watchdog = Watchdog::default();
         let _ = timeout(LONG, watchdog.run(&context, &vmm)).await;
-        assert_eq!(*watchdog.hangs.borrow(), hangs.then_some(true), "{state}");
-        assert_eq!(watchdog.has_killed.load(Ordering::SeqCst), hangs, "{state}");
+        let found = (
+            *watchdog.hangs.borrow(),
+            watchdog.has_killed.load(Ordering::SeqCst),
+        );
+        assert_eq!(found, (hangs.then_some(true), hangs), "{state} {has_export}");
     }
 }
