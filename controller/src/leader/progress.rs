@@ -117,16 +117,6 @@ impl ProgressTable {
         reported.is_some_and(|progress| progress.bytes_remaining > 0)
     }
 
-    /// Whether the source expects to end its pre-copy within `time`, or has paused the guest.
-    pub fn ends_within(&self, id: &str, time: Duration) -> bool {
-        let table = self.migrations.lock();
-        let reported = table.get(id).and_then(|entry| entry.source.as_ref());
-        reported.is_some_and(|progress| {
-            let is_near = (1..=time.as_millis()).contains(&u128::from(progress.eta_ms));
-            is_near || progress.phase() >= MigrationPhase::Switchover
-        })
-    }
-
     /// Removes all migrations for which `keep` is false.
     pub fn retain(&self, keep: impl Fn(&str) -> bool) {
         self.migrations.lock().retain(|id, _| keep(id));

@@ -10,7 +10,7 @@
 //! ```
 //!
 //! If it is at two, and a migration has resent many pages, it also tries a single one once, and keeps to that while the link
-//! stays as busy. The next migration then begins shortly before that one ends, so that the link does not wait for it.
+//! stays as busy.
 //!
 //! The hosts' processors limit the number further: see `drover_state::drain::migrations_at_once`.
 
@@ -24,9 +24,6 @@ const WINDOW: Duration = Duration::from_secs(4);
 /// Number of windows from the first trial without gain to the next one. The migration that a trial has added may run for
 /// minutes, so each further rest is four times as long, unless the link falls idle.
 const REST_WINDOWS: u32 = 15;
-
-/// About the time from the plan of a migration to its first pages, plus half the interval of the sources' reports.
-pub(super) const LEAD: Duration = Duration::from_millis(300);
 
 /// The bytes of disks and of memory that a migration has sent. A report has only one of the two.
 pub(super) type Sent = [u64; 2];
@@ -71,8 +68,6 @@ pub(super) struct Pace {
     has_tried_one: bool,
     /// The bytes that each unfinished migration had sent at the last look.
     sent: BTreeMap<String, Sent>,
-    /// Whether one of them was about to end.
-    is_one_ending: bool,
 }
 
 impl Default for Pace {
@@ -89,7 +84,6 @@ impl Default for Pace {
             has_resent: false,
             has_tried_one: false,
             sent: BTreeMap::new(),
-            is_one_ending: false,
         }
     }
 }
@@ -97,30 +91,16 @@ impl Default for Pace {
 impl Pace {
     /// Whether another migration may begin.
     pub(super) fn has_room(&self) -> bool {
-        self.running() < self.limit
+        self.sent.len() < self.limit
     }
 
-    /// The migration whose approaching end would make room for another.
-    pub(super) fn awaited(&self) -> Option<&str> {
-        let is_single = self.limit == 1 && self.sent.len() == 1 && !self.is_one_ending;
-        self.sent.keys().next().filter(|_| is_single).map(String::as_str)
-    }
-
-    /// The number of migrations that count towards the limit.
-    fn running(&self) -> usize {
-        self.sent.len() - usize::from(self.limit == 1 && self.is_one_ending)
-    }
-
-    /// Takes the bytes that each unfinished migration has sent. `is_ending` says whether one of them will end within [`LEAD`],
-    /// and `ended` describes a migration that has ended.
+    /// Takes the bytes that each unfinished migration has sent. `ended` describes a migration that has ended.
     pub(super) fn observe(
         &mut self,
         now: Instant,
         sent: BTreeMap<String, Sent>,
-        is_ending: impl Fn(&str) -> bool,
         ended: impl Fn(&str) -> Ended,
     ) {
-        self.is_one_ending = sent.keys().any(|id| is_ending(id));
         let before = std::mem::replace(&mut self.sent, sent);
         let gain = |now: Sent, known: Sent| {
             now[0]
@@ -142,7 +122,7 @@ impl Pace {
         *sum = sum.saturating_add(bytes);
         let (took, sum) = (now.saturating_duration_since(*began), u128::from(*sum));
         self.was_full |= !self.has_room();
-        self.was_exceeded |= self.running() > self.limit;
+        self.was_exceeded |= self.sent.len() > self.limit;
         if took >= WINDOW {
             self.window = Some((now, 0));
             let was_exceeded = std::mem::take(&mut self.was_exceeded);
@@ -159,7 +139,7 @@ impl Pace {
     fn decide(&mut self, rate: u128, was_exceeded: bool) {
         self.best_rate = self.best_rate.max(rate);
         // After a trial without gain, more than `limit` migrations run until some end. They may also stall.
-        let running = self.limit.max(self.running());
+        let running = self.limit.max(self.sent.len());
         let is_link_idle = rate <= self.best_rate / 2;
         match self.trial.take() {
             // The trial of a single migration begins when the others have ended.
@@ -223,11 +203,11 @@ mod tests {
             let share = each_mib_s(quarter).min(link_mib_s / sent.len().max(1) as u64);
             sent.values_mut().for_each(|bytes| bytes[1] += (share << 20) / 4);
             sent.retain(|_, bytes| bytes[1] < size_mib << 20);
-            pace.observe(now, sent.clone(), |_| false, |_| ended);
+            pace.observe(now, sent.clone(), |_| ended);
             while pace.has_room() {
                 planned += 1;
                 sent.insert(format!("m{planned}"), [0; 2]);
-                pace.observe(now, sent.clone(), |_| false, |_| ended);
+                pace.observe(now, sent.clone(), |_| ended);
             }
             sent.len()
         };
@@ -262,28 +242,6 @@ mod tests {
             assert_eq!(usual(drain_resending(110, |_| 55, size_mib, 25)), 2);
         }
         assert_eq!(usual(drain_resending(12_000, |_| 1_000, 20_000, 25)), AT_ONCE_MAX);
-    }
-
-    #[test]
-    fn only_a_single_migration_is_joined_shortly_before_its_end_and_only_by_one() {
-        let has_room = |limit, ids: &[&str], ending: &[&str]| {
-            let mut pace = Pace {
-                limit,
-                ..Pace::default()
-            };
-            let sent = ids.iter().map(|id| ((*id).to_owned(), [0; 2])).collect();
-            pace.observe(
-                Instant::now(),
-                sent,
-                |id| ending.contains(&id),
-                |_| Ended::default(),
-            );
-            pace.has_room()
-        };
-        assert!(!has_room(1, &["m1"], &[]));
-        assert!(has_room(1, &["m1"], &["m1"]));
-        assert!(!has_room(1, &["m1", "m2"], &["m1", "m2"]));
-        assert!(!has_room(2, &["m1", "m2"], &["m1"]));
     }
 
     #[test]

@@ -8,7 +8,7 @@ use drover_proto::v1::command::Kind;
 use drover_proto::v1::{DrainPhase, Migration, PlanMigration};
 use drover_state::{State, Topic, drain_phase, drain_steps, host_of};
 
-use super::drain_pace::{Ended, LEAD, Pace};
+use super::drain_pace::{Ended, Pace};
 use super::{Clock, Reconciler};
 use crate::leader::memory::LeaderMemory;
 
@@ -40,7 +40,6 @@ impl Drains {
                 progress.bytes_sent,
             ]
         };
-        let is_ending = |id: &str| self.memory.progress.ends_within(id, LEAD);
         let mut before = std::mem::take(&mut self.paces);
         for host in state.hosts_with_drains() {
             let name = host.spec.as_ref().map_or("", |spec| spec.name.as_str());
@@ -53,9 +52,7 @@ impl Drains {
                 .filter(|migration| end(migration) == name && !migration.is_upgrade());
             let sent = own.map(|migration| (migration.id.clone(), bytes_sent(migration)));
             let mut pace = before.remove(name).unwrap_or_default();
-            pace.observe(now, sent.collect(), is_ending, |id| {
-                ended(state, id).unwrap_or_default()
-            });
+            pace.observe(now, sent.collect(), |id| ended(state, id).unwrap_or_default());
             self.paces.insert(name.to_owned(), pace);
         }
     }
@@ -101,16 +98,6 @@ impl Reconciler for Drains {
         state.hosts_with_drains().next().is_none()
     }
 
-    async fn has_news(&mut self) {
-        let awaited: Vec<&str> = self.paces.values().filter_map(Pace::awaited).collect();
-        if awaited.is_empty() {
-            return std::future::pending().await;
-        }
-        let progress = &self.memory.progress;
-        let mut changes = progress.changes();
-        while changes.changed().await.is_ok() && !awaited.iter().any(|id| progress.ends_within(id, LEAD)) {}
-    }
-
     fn plan(&mut self, state: &State, now: Clock) -> Vec<Kind> {
         self.measure(state, now.instant);
         let mut commands = drain_steps::plan(state, now.unix_ms);
@@ -135,18 +122,15 @@ mod tests {
     use drover_proto::v1::{
         AbortMigrationRequest, AdvanceMigration, CommitHandoverRequest, CreateVm, DrainHostRequest,
         FinishMigration, HostDown, MigrationPhase, MigrationPolicy, MigrationPolicyChange, OnStuck, PlaceVm,
-        Progress, RaiseFeatureLevel, Receipt, ReportVmRequest, RestoreHostRequest, ShutdownVm,
-        UpdateVmRequest, VmState,
+        RaiseFeatureLevel, Receipt, ReportVmRequest, RestoreHostRequest, ShutdownVm, UpdateVmRequest,
+        VmState,
     };
     use drover_proto::{ApiError, Code};
     use drover_state::drain_steps::{ATTEMPTS_MAX, FORCE_OFF_MS, STUCK_AFTER_MS};
     use drover_state::levels::{DRAINS, MIGRATION_POLICIES};
     use drover_state::limits::SHUTDOWN_MS;
 
-    use futures_util::FutureExt;
-
     use super::*;
-    use crate::leader::progress::Side;
     use crate::reconcile::tests_support::{
         apply, cluster, cluster_with_ceph_pool, now, seconds_until_command, vm_spec,
     };
@@ -529,7 +513,7 @@ mod tests {
     }
 
     #[test]
-    fn guests_that_resend_much_move_one_by_one_and_the_next_begins_before_the_end() {
+    fn guests_that_resend_much_move_one_by_one() {
         let names: Vec<String> = (0..12).map(|number| format!("vm{number}")).collect();
         let vms: Vec<_> = names.iter().map(|name| (name.as_str(), 64)).collect();
         let (mut state, mut task, start) = (draining(&vms, OnStuck::Fail), task(), at(0));
@@ -552,21 +536,7 @@ mod tests {
                 complete(&mut state, migration, Some(receipt.clone()));
             }
         }
-        let [single] = &plan_all(&mut task, &mut state, 8)[..] else {
-            panic!("more or fewer than one migration run")
-        };
-        let memory = task.memory.clone();
-        for (eta_ms, running) in [(2_000, 1), (200, 2)] {
-            let mut news = Box::pin(task.has_news());
-            assert_eq!(news.as_mut().now_or_never(), None);
-            let progress = Progress {
-                eta_ms,
-                ..Progress::default()
-            };
-            (memory.progress).report(single, Side::Source, &progress, start.instant);
-            assert_eq!(news.now_or_never().is_some(), running == 2);
-            assert_eq!(plan_all(&mut task, &mut state, 9).len(), running);
-        }
+        assert_eq!(plan_all(&mut task, &mut state, 8).len(), 1);
     }
 
     #[test]
