@@ -392,7 +392,8 @@ impl Simulation<'_> {
     fn sample(&self, carried: u64, dirty: u64, took: Duration) -> Sample {
         Sample {
             round: self.round,
-            elapsed: self.elapsed,
+            // The source's rules count the time from the end of the disks' copy. The leader counts all of it.
+            elapsed: self.elapsed.saturating_sub(self.input.disk_time(self.intent)),
             carried,
             remaining: dirty,
             dirty_rate: rate(dirty, took),

@@ -74,7 +74,7 @@ pub struct ForecastView {
     pub rounds: u32,
     /// Data on the disks that would move, in bytes. Not part of `bytes`.
     pub disk_bytes: u64,
-    /// The part of `total_ms` for copying these disks, in milliseconds.
+    /// The time for copying these disks, in milliseconds. It is part of `total_ms`, unless an abort comes first.
     pub disk_ms: u64,
     /// Predicted blackout, in microseconds. If the migration does not converge, this is the blackout of a switchover
     /// after the last round.

@@ -1,7 +1,7 @@
 //! The ranges in which a migration's total time and blackout are expected, in nine of ten cases.
 //!
-//! A forecast rests on one second of the guest's writes and on the bandwidth of earlier migrations, and both vary. So
-//! the migration is also simulated with a favourable and an unfavourable variant of its input. The range spans all
+//! A forecast rests on one second of the guest's writes, a sample of its pages and the bandwidth of earlier migrations, and
+//! all vary. So the migration is also simulated with a favourable and an unfavourable variant of its input. The range spans all
 //! results. If that is more than a factor of 4, its upper end is cut off first: a guest that writes at full speed is
 //! slowed down by the migration itself, so results cluster near the lower end.
 
@@ -14,7 +14,7 @@ use crate::convergence::{Costs, Flush, Intent};
 
 /// The upper end of a range is at most this multiple of its lower end.
 const WIDTH_MAX: u64 = 4;
-/// The bandwidth may be this many times higher or lower than assumed.
+/// The bandwidth, and the speed of compression, may be this many times higher or lower than assumed.
 const BANDWIDTH_FACTOR: u64 = 2;
 /// Time for handshakes and stream setup in the unfavourable variant. The simulation leaves them out.
 const SETUP_MAX: Duration = Duration::from_millis(100);
@@ -48,22 +48,21 @@ pub(super) fn around(
     if estimate.ended.is_err() {
         return None;
     }
-    let variant = |bandwidth: u64, assumptions: Assumptions| {
-        let input = ForecastInput {
-            bandwidth,
-            ..input.clone()
-        };
+    let variant = |scaled: fn(u64) -> u64, assumptions: Assumptions| {
+        let mut input = input.clone();
+        input.bandwidth = scaled(input.bandwidth);
+        let of_disks = input.disks.iter_mut().flat_map(|disk| &mut disk.packings);
+        for packing in input.packings.iter_mut().chain(of_disks) {
+            packing.speed = scaled(packing.speed);
+        }
         simulate_with(&input, intent, assumptions)
     };
     let slow_guest = Assumptions {
         guest_percent: SLOW_GUEST_PERCENT,
         ..Assumptions::usual(round_trip)
     };
-    let good = variant(input.bandwidth.saturating_mul(BANDWIDTH_FACTOR), slow_guest);
-    let bad = variant(
-        input.bandwidth / BANDWIDTH_FACTOR,
-        Assumptions::cautious(round_trip),
-    );
+    let good = variant(|rate| rate.saturating_mul(BANDWIDTH_FACTOR), slow_guest);
+    let bad = variant(|rate| rate / BANDWIDTH_FACTOR, Assumptions::cautious(round_trip));
 
     let total = millis(estimate.total);
     let shortest = millis(good.total).max(percent_of(total, TOTAL_PERCENT_MIN));

@@ -60,6 +60,23 @@ fn the_copy_of_the_disks_counts_towards_the_deadline() {
 }
 
 #[test]
+fn range_allows_for_faster_and_slower_processors_if_they_are_the_limit() {
+    let input = ForecastInput {
+        packings: vec![Packing {
+            per_mille: 100,
+            speed: 512 * MIB,
+        }],
+        ..hot(0, 0)
+    };
+    let forecast = forecast(&input, &Intent::default(), Duration::ZERO);
+    let range = forecast.total_range_ms.unwrap();
+    assert_eq!(
+        [range.low, forecast.total_ms, range.high].map(|ms| ms / 1_000),
+        [1, 2, 4]
+    );
+}
+
+#[test]
 fn compression_shortens_a_migration_until_the_processors_are_the_limit() {
     let packed = Packing {
         per_mille: 250,

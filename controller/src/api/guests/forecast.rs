@@ -232,6 +232,8 @@ fn abort_after_late_disks(forecast: &mut Forecast, deadline_ms: u64, timeout_ms:
     forecast.reason = Some(ApiError::new(Code::DeadlineExceeded, message).into());
     (forecast.converges, forecast.post_copy) = (false, false);
     (forecast.total_ms, forecast.post_copy_ms, forecast.bytes) = (end_ms, 0, 0);
+    forecast.rounds = 0;
+    forecast.bandwidth_bytes_per_s_needed = forecast.disk_bytes.saturating_mul(1_000).div_ceil(deadline_ms);
     (forecast.total_range_ms, forecast.blackout_range_us) = (None, None);
 }
 

@@ -4718,7 +4718,7 @@ export interface components {
             disk_bytes: number;
             /**
              * Format: int64
-             * @description The part of `total_ms` for copying these disks, in milliseconds.
+             * @description The time for copying these disks, in milliseconds. It is part of `total_ms`, unless an abort comes first.
              */
             disk_ms: number;
             /**
