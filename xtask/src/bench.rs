@@ -114,7 +114,7 @@ usage: cargo xtask bench migration|engine|storage|backup|failover|drain|maintena
 
   migration        one guest moved by us and by QEMU in turns, with random pages and with the memory of Debian guests, whose
                    images the first run makes; and our blackout with 128 vCPUs (idle-128vcpu) and with 1 TiB (sparse-1T),
-                   beside a small guest's
+                   beside a small guest's; only if they are named: idle-8G, hot-64M-plaintext, link-1g and disk
   engine           the migration engine's CPU time (rows plaintext, tls) beside its limits (copy, cipher), its serial stages
                    (serial), the bytes sent for a hot set (sparse-32G, sparse-128G), and the last round of a sparse guest
                    (idle-1T, beside tls), and fixed compression (off, lz4, zstd, beside tls); needs no KVM

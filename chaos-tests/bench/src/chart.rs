@@ -139,12 +139,12 @@ mod tests {
     fn chart_shows_raced_workloads_and_their_mean() {
         let report = Report::example(&[
             ("idle", 100.0, Some(800.0)),
-            ("zipf", 200.0, Some(100.0)),
+            ("database", 200.0, Some(100.0)),
             ("handover-4G", 50.0, None),
         ]);
         let chart = draw(&report).unwrap();
         svg::assert_well_formed(&chart);
-        for label in [">idle<", ">zipf<", ">2.00<", ">geometric mean<", ">0.50<"] {
+        for label in [">idle<", ">database<", ">2.00<", ">geometric mean<", ">0.50<"] {
             assert!(chart.contains(label), "{label} in {chart}");
         }
         assert!(!chart.contains("handover"));

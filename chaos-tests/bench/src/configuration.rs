@@ -206,8 +206,11 @@ mod tests {
 
     #[test]
     fn xbzrle_cache_is_a_power_of_two_that_holds_the_guest() {
-        let zipf = workload::named("zipf").unwrap();
-        let parameters = Configuration::named("xbzrle").unwrap().parameters(&zipf, NEW, 2);
+        let guest = Workload {
+            populated_mib: 768,
+            ..workload::PLAIN
+        };
+        let parameters = Configuration::named("xbzrle").unwrap().parameters(&guest, NEW, 2);
         assert_eq!(parameters["xbzrle-cache-size"], 1 << 30);
     }
 }

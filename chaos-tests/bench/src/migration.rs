@@ -261,20 +261,20 @@ mod tests {
 
     #[test]
     fn peer_can_name_a_configuration_for_each_workload() {
-        let choice = PeerChoice::parse("idle=multifd,zipf=xbzrle").unwrap();
+        let choice = PeerChoice::parse("idle=multifd,database=xbzrle").unwrap();
         let forced = |name: &str| {
             choice
                 .forced(&workload::named(name).unwrap())
                 .map(|found| found.name)
         };
         assert_eq!(
-            ["idle", "zipf", "disk"].map(forced),
+            ["idle", "database", "disk"].map(forced),
             [Some("multifd"), Some("xbzrle"), None]
         );
         for (text, named) in [
             ("idel=plain", "idel"),
             ("idle=plan", "plan"),
-            ("idle=plain,zipf", "zipf"),
+            ("idle=plain,database", "database"),
         ] {
             let error = PeerChoice::parse(text).unwrap_err().to_string();
             assert!(error.contains(&format!("{named:?}")), "{error}");

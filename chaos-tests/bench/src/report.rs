@@ -12,9 +12,6 @@ use crate::workload::{self, DISTANT};
 /// The workloads whose comparison shows how a migration scales with memory.
 pub const SCALING: [&str; 2] = ["idle", "idle-8G"];
 
-/// The workload in which QEMU's time is mostly that of reading empty memory. It dominates the mean.
-const ZEROES: &str = "zeroes";
-
 /// All results.
 #[derive(Debug, Default, Serialize)]
 pub struct Report {
@@ -54,8 +51,6 @@ pub struct Skipped {
 pub struct Means {
     /// Of the total time.
     pub total: Option<f64>,
-    /// Of the total time, without the workload `zeroes`.
-    pub total_without_zeroes: Option<f64>,
     /// Of the blackout.
     pub blackout: Option<f64>,
     /// Of the largest gap in the guest.
@@ -115,10 +110,8 @@ impl Report {
         self.worst = worst(|ratio| ratio.total)
             .zip(worst(|ratio| ratio.guest_gap))
             .map(|(total, guest_gap)| Worst { total, guest_gap });
-        let totals = ratios(|ratio| ratio.total).into_iter();
         self.geometric_mean = Means {
             total: mean(|ratio| ratio.total),
-            total_without_zeroes: geometric_mean(totals.filter(|row| row.0 != ZEROES).map(|row| row.1)),
             blackout: mean(|ratio| ratio.blackout),
             guest_gap: mean(|ratio| ratio.guest_gap),
             cpu: mean(|ratio| ratio.cpu),
@@ -168,7 +161,7 @@ mod tests {
     fn geometric_means_cover_only_raced_workloads() {
         let report = Report::example(&[
             ("idle", 100.0, Some(800.0)),
-            ("zipf", 200.0, Some(100.0)),
+            ("database", 200.0, Some(100.0)),
             ("handover-4G", 50.0, None),
         ]);
         assert!((report.geometric_mean.total.unwrap() - 0.5).abs() < 1e-9);
@@ -177,15 +170,14 @@ mod tests {
     }
 
     #[test]
-    fn long_link_is_in_no_mean_and_zeroes_not_in_the_second() {
+    fn long_link_is_in_no_mean() {
         let report = Report::example(&[
             ("idle", 100.0, Some(200.0)),
-            ("zeroes", 100.0, Some(800.0)),
+            ("cache", 100.0, Some(800.0)),
             ("hot-64M-20ms", 900.0, Some(100.0)),
         ]);
         let means = report.geometric_mean;
         assert!((means.total.unwrap() - 0.25).abs() < 1e-9);
-        assert!((means.total_without_zeroes.unwrap() - 0.5).abs() < 1e-9);
         assert_eq!(report.worst.unwrap().total, ("idle", 0.5));
     }
 

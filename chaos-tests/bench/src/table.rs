@@ -221,8 +221,8 @@ fn comparisons(report: &Report) -> Vec<String> {
     if let Some(worst) = report.worst {
         let means = report.geometric_mean;
         lines.push(format!(
-            "Total time: geometric mean {} without `zeroes`; worst {:.2} (`{}`). Largest gap: geometric mean {}; worst {:.2} (`{}`).",
-            figure(means.total_without_zeroes, 2),
+            "Total time: geometric mean {}; worst {:.2} (`{}`). Largest gap: geometric mean {}; worst {:.2} (`{}`).",
+            figure(means.total, 2),
             worst.total.1,
             worst.total.0,
             figure(means.guest_gap, 2),
@@ -421,10 +421,7 @@ mod tests {
             "{text}"
         );
         assert!(text.contains("| geometric mean"), "{text}");
-        assert!(
-            text.contains("0.50 without `zeroes`; worst 0.50 (`idle`)"),
-            "{text}"
-        );
+        assert!(text.contains("0.50; worst 0.50 (`idle`)"), "{text}");
         assert!(text.contains("takes 8.5 times as long"), "{text}");
     }
 
@@ -459,7 +456,7 @@ mod tests {
     #[test]
     fn encrypted_and_plaintext_ratios_cover_the_same_workloads() {
         let rows = [
-            ("zipf", 1.0, Some(900.0)),
+            ("database", 1.0, Some(900.0)),
             ("idle", 150.0, Some(600.0)),
             ("idle-plaintext", 90.0, Some(100.0)),
         ];

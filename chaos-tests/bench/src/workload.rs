@@ -256,7 +256,7 @@ const fn limited(name: &'static str, mbit_s: u32, workload: Workload) -> Workloa
 }
 
 /// All of them, in the order in which they are run.
-pub const ALL: [Workload; 25] = [
+pub const ALL: [Workload; 23] = [
     IDLE,
     Workload {
         name: "idle-plaintext",
@@ -273,6 +273,7 @@ pub const ALL: [Workload; 25] = [
         pairs: 3,
         // It is compared with our own `idle`. QEMU's trials and runs would take longer than those of three other workloads.
         raced: false,
+        by_default: false,
         ..IDLE
     },
     Workload {
@@ -286,24 +287,7 @@ pub const ALL: [Workload; 25] = [
         about: "hot-64M, unencrypted on both sides",
         parameters: "own=512M hot=64M rate=max",
         plaintext: true,
-        ..PLAIN
-    },
-    Workload {
-        name: "zipf",
-        about: "768 MiB of random pages, 20,000 a second written, few of them often (zipf)",
-        memory_mib: 832,
-        parameters: "own=768M hot=768M rate=20000 pattern=zipf",
-        activity: Activity::Paced,
-        populated_mib: 768,
-        ..PLAIN
-    },
-    Workload {
-        name: "zeroes",
-        about: "4 GiB of memory, 64 MiB of it ever written to",
-        memory_mib: 4096,
-        parameters: "own=64M hot=1M rate=0",
-        activity: Activity::Idle,
-        populated_mib: 64,
+        by_default: false,
         ..PLAIN
     },
     Workload {
@@ -313,6 +297,7 @@ pub const ALL: [Workload; 25] = [
         link: Link::Limited(1000),
         throttle: true,
         pairs: 3,
+        by_default: false,
         ..PLAIN
     },
     Workload {
@@ -338,6 +323,7 @@ pub const ALL: [Workload; 25] = [
         about: "hot-64M that also writes its disk flat out",
         parameters: "own=512M hot=64M rate=max disk=bench depth=32 writes=100",
         disk: true,
+        by_default: false,
         ..PLAIN
     },
     Workload {
@@ -429,12 +415,7 @@ mod tests {
             [
                 "idle",
                 "idle-plaintext",
-                "idle-8G",
                 "hot-64M",
-                "hot-64M-plaintext",
-                "zipf",
-                "zeroes",
-                "link-1g",
                 "booted-1g",
                 "cache-1g",
                 "database-1g",
@@ -443,7 +424,6 @@ mod tests {
                 "database-2500m",
                 "cache",
                 "database",
-                "disk",
                 "handover-256M",
                 "handover-4G",
                 "idle-128vcpu",
@@ -451,7 +431,7 @@ mod tests {
                 "hot-64M-20ms"
             ]
         );
-        assert_eq!(names(&["zipf", "idle"]).unwrap(), ["idle", "zipf"]);
+        assert_eq!(names(&["disk", "idle"]).unwrap(), ["idle", "disk"]);
         assert_eq!(names(&["smoke"]).unwrap(), ["smoke"]);
         assert!(names(&["none"]).unwrap().is_empty());
         let wrong = names(&["idel"]).unwrap_err().to_string();

@@ -345,11 +345,10 @@ impl Network {
             .expect("tc removes the token bucket");
     }
 
-    /// Adds `round_trip` to all traffic of an endpoint, half in each direction, until the result is dropped. Call it on a
-    /// thread in the bridge's namespace.
+    /// Adds `round_trip` to all traffic of an endpoint, half in each direction, until the result is dropped.
     pub fn delay(&self, index: usize, round_trip: Duration) -> Result<Delayed<'_>> {
         let [near, far, bridge] = ["near", "far", "line"].map(|name| format!("{name}{index}"));
-        let line = DelayLine::start([near.as_str(), far.as_str()], round_trip / 2)?;
+        let line = self.in_hub(|| DelayLine::start([near.as_str(), far.as_str()], round_trip / 2))?;
         self.hub.ip(&format!("link add {bridge} up type bridge"))?;
         let delayed = Delayed {
             hub: &self.hub,
@@ -369,16 +368,18 @@ impl Network {
         Ok(delayed)
     }
 
+    /// Does `work` in the bridge's namespace. The caller's thread may be in that of another cluster.
+    fn in_hub<T: Send>(&self, work: impl FnOnce() -> Result<T> + Send) -> Result<T> {
+        let entered = || self.hub.enter().and_then(|()| work());
+        std::thread::scope(|scope| scope.spawn(entered).join())
+            .unwrap_or_else(|panic| std::panic::resume_unwind(panic))
+    }
+
     /// Bytes that an endpoint has sent, as the bridge counts them.
     pub fn bytes_sent(&self, index: usize) -> Result<u64> {
         let port = &self.endpoints[index].port;
-        // The caller's thread may be in the namespace of another cluster.
-        let read = || {
-            self.hub.enter()?;
-            fs::read_to_string("/proc/thread-self/net/dev").context("reading the links' counters")
-        };
-        let table =
-            std::thread::scope(|scope| scope.spawn(read).join()).expect("reading a file does not panic")?;
+        let read = || fs::read_to_string("/proc/thread-self/net/dev").context("reading the links' counters");
+        let table = self.in_hub(read)?;
         received_by(&table, port).with_context(|| format!("no counter of {port} in {table:?}"))
     }
 
