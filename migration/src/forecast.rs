@@ -281,6 +281,8 @@ struct Simulation<'a> {
     packing: Packing,
     /// The memory that travels, in bytes per second.
     link: u64,
+    /// The time in which the disks are copied.
+    disk_time: Duration,
     round_trip: Duration,
     meter: Meter,
     elapsed: Duration,
@@ -300,15 +302,17 @@ pub fn simulate(input: &ForecastInput, intent: &Intent, round_trip: Duration) ->
 fn simulate_with(input: &ForecastInput, intent: &Intent, assumptions: Assumptions) -> Estimate {
     let wire = input.wire(intent).max(1);
     let packing = Packing::fastest(&input.packings, wire);
+    let disk_time = input.disk_time(intent);
     let mut simulation = Simulation {
         input,
         intent,
         wire,
         packing,
         link: packing.rate(wire),
+        disk_time,
         meter: Meter::default(),
         round_trip: assumptions.round_trip,
-        elapsed: assumptions.round_trip.saturating_add(input.disk_time(intent)),
+        elapsed: assumptions.round_trip.saturating_add(disk_time),
         allowed_at: None,
         bytes: 0,
         round: 0,
@@ -393,7 +397,7 @@ impl Simulation<'_> {
         Sample {
             round: self.round,
             // The source's rules count the time from the end of the disks' copy. The leader counts all of it.
-            elapsed: self.elapsed.saturating_sub(self.input.disk_time(self.intent)),
+            elapsed: self.elapsed.saturating_sub(self.disk_time),
             carried,
             remaining: dirty,
             dirty_rate: rate(dirty, took),
@@ -417,7 +421,7 @@ impl Simulation<'_> {
         self.bytes -= unsent;
         // A post-copy cannot begin before the disks have arrived.
         let earliest = match self.intent.post_copy {
-            true => self.input.disk_time(self.intent),
+            true => self.disk_time,
             false => Duration::ZERO,
         };
         self.elapsed = self.elapsed.min(deadline.max(earliest));

@@ -9,13 +9,20 @@ use std::time::Duration;
 
 use drover_proto::v1::ForecastRange;
 
-use super::{Assumptions, Estimate, ForecastInput, SLOW_GUEST_PERCENT, micros, millis, simulate_with};
+use super::{
+    Assumptions, Estimate, ForecastInput, Packing, SLOW_GUEST_PERCENT, micros, millis, simulate_with,
+};
 use crate::convergence::{Costs, Flush, Intent};
 
 /// The upper end of a range is at most this multiple of its lower end.
 const WIDTH_MAX: u64 = 4;
 /// The bandwidth, and the speed of compression, may be this many times higher or lower than assumed.
 const BANDWIDTH_FACTOR: u64 = 2;
+/// Bounds of the size of compressed data under a bandwidth limit, in percent of its estimate. The rate is then known, and
+/// the sample of pages is what may mislead. Without a limit, [`BANDWIDTH_FACTOR`] covers that too.
+const PACKED_PERCENT: [u64; 2] = [80, 125];
+/// The size of data that is sent uncompressed, in thousandths.
+const WHOLE: u64 = Packing::NONE.per_mille;
 /// Time for handshakes and stream setup in the unfavourable variant. The simulation leaves them out.
 const SETUP_MAX: Duration = Duration::from_millis(100);
 /// Round trips added to `SETUP_MAX`: the page streams' handshakes and TCP's slow start.
@@ -48,12 +55,15 @@ pub(super) fn around(
     if estimate.ended.is_err() {
         return None;
     }
-    let variant = |scaled: fn(u64) -> u64, assumptions: Assumptions| {
+    let variant = |scaled: fn(u64) -> u64, packed_percent: u64, assumptions: Assumptions| {
         let mut input = input.clone();
         input.bandwidth = scaled(input.bandwidth);
         let of_disks = input.disks.iter_mut().flat_map(|disk| &mut disk.packings);
         for packing in input.packings.iter_mut().chain(of_disks) {
             packing.speed = scaled(packing.speed);
+            if intent.bandwidth.is_some() && packing.per_mille < WHOLE {
+                packing.per_mille = percent_of(packing.per_mille, packed_percent).min(WHOLE);
+            }
         }
         simulate_with(&input, intent, assumptions)
     };
@@ -61,8 +71,9 @@ pub(super) fn around(
         guest_percent: SLOW_GUEST_PERCENT,
         ..Assumptions::usual(round_trip)
     };
-    let good = variant(|rate| rate.saturating_mul(BANDWIDTH_FACTOR), slow_guest);
-    let bad = variant(|rate| rate / BANDWIDTH_FACTOR, Assumptions::cautious(round_trip));
+    let ([smaller, larger], cautious) = (PACKED_PERCENT, Assumptions::cautious(round_trip));
+    let good = variant(|rate| rate.saturating_mul(BANDWIDTH_FACTOR), smaller, slow_guest);
+    let bad = variant(|rate| rate / BANDWIDTH_FACTOR, larger, cautious);
 
     let total = millis(estimate.total);
     let shortest = millis(good.total).max(percent_of(total, TOTAL_PERCENT_MIN));

@@ -161,6 +161,32 @@ fn bandwidth_limit_narrows_the_forecast_duration_range() {
 }
 
 #[test]
+fn range_under_a_bandwidth_limit_allows_for_memory_and_disks_that_compress_unlike_their_samples() {
+    let packings = vec![Packing {
+        per_mille: 400,
+        speed: u64::MAX,
+    }];
+    let input = ForecastInput {
+        disks: vec![MovingDisk {
+            bytes: 1024 * MIB,
+            packings: packings.clone(),
+        }],
+        packings,
+        ..hot(0, 0)
+    };
+    let limited = Intent {
+        bandwidth: Some(100 * MIB),
+        ..Intent::default()
+    };
+    let forecast = forecast(&input, &limited, Duration::ZERO);
+    let range = forecast.total_range_ms.unwrap();
+    assert_eq!(
+        [range.low, forecast.total_ms, range.high].map(|ms| ms / 1_000),
+        [6, 8, 10]
+    );
+}
+
+#[test]
 fn the_blackout_range_covers_25_to_100_percent_of_the_flush() {
     let mut input = hot(0, 0);
     input.costs.flush = Flush::Takes(ms(50));
@@ -323,8 +349,15 @@ fn a_deadline_ends_the_simulation_in_the_middle_of_a_round() {
     assert!(link > 1024 * MIB && link < 1200 * MIB, "{}", link / MIB);
 }
 
+fn any_packings() -> impl Strategy<Value = Vec<Packing>> {
+    let packing = (0u64..=1000, any::<u64>()).prop_map(|(per_mille, speed)| Packing { per_mille, speed });
+    proptest::collection::vec(packing, 0..3)
+}
+
 prop_compose! {
     fn any_input()(
+        packings in any_packings(),
+        disks in proptest::collection::vec((0u64..1 << 50, any_packings()), 0..3),
         memory in any::<u64>(),
         populated in any::<u64>(),
         windows in proptest::collection::vec((any::<u32>(), any::<u64>()), 0..6),
@@ -337,8 +370,8 @@ prop_compose! {
             .map(|(us, bytes)| Window { length: Duration::from_micros(us.into()), bytes })
             .collect();
         ForecastInput {
-            packings: Vec::new(),
-            disks: Vec::new(),
+            packings,
+            disks: disks.into_iter().map(|(bytes, packings)| MovingDisk { bytes, packings }).collect(),
             memory,
             populated,
             working_set: WorkingSet::new(&windows, memory),
