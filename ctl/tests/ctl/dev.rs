@@ -223,7 +223,8 @@ fn a_development_cluster_comes_up_is_mended_and_goes_without_a_trace() {
     assert_eq!((&down["controllers"], &down["hosts"]), (&json!(3), &json!(3)));
     assert_eq!(dev.running(), Vec::<String>::new());
     assert!(dev.pids().iter().all(|(_, pid)| pid.is_none()));
-    assert_eq!(dev.run("vm list").code, Some(5));
+    let unanswered = dev.run("vm list");
+    assert_eq!(unanswered.code, Some(5), "{unanswered:?}");
 
     // The same cluster comes up again: ports, identities and state are kept.
     let again = dev.done("dev up --no-linux");

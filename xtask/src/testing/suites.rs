@@ -172,6 +172,8 @@ pub const SUITES: &[Suite] = &[
             light("drover-backup-protocol"),
             light("drover-controller"),
             light("drover-ctl"),
+            // Another development cluster could take the ports of one that is down.
+            alone("drover-ctl::ctl dev::").with_own_tmpdir(),
             light("drover-emulated-host"),
             light("drover-failpoints"),
             light("drover-http"),
