@@ -182,7 +182,7 @@ impl Config {
             return Err(failed(std::io::Error::other(too_large)));
         }
         let text = drover_text::read(path).map_err(failed)?;
-        let mut config: Self = serde_json::from_str(&text).map_err(|source| ConfigError::Form {
+        let mut config: Self = drover_text::from_json(&text).map_err(|source| ConfigError::Form {
             path: path.to_owned(),
             cause: source,
         })?;

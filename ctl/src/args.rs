@@ -3,7 +3,7 @@
 use std::io::{self, Write};
 use std::path::{Path, PathBuf};
 
-use clap::{CommandFactory, Parser, Subcommand, ValueEnum};
+use clap::{CommandFactory, FromArgMatches, Parser, Subcommand, ValueEnum};
 
 use crate::commands::{
     Global, Session, alert, audit, backup, ca, ceph, cluster, controller, events, firewall, host, image,
@@ -13,7 +13,7 @@ use crate::commands::{
 use crate::failure::{AFTER_HELP, CliError, Result};
 use crate::help::{Group, grouped};
 use crate::wait::TimeoutArg;
-use crate::{dev, setup, support};
+use crate::{dev, dry_run, setup, support};
 
 /// How `ctl --help` groups the commands.
 pub const COMMAND_GROUPS: &[Group] = &[
@@ -85,6 +85,26 @@ pub struct Cli {
     /// The command.
     #[command(subcommand)]
     pub command: Command,
+    /// Whether the command has the `--dry-run` that [`Cli::grammar`] adds.
+    #[arg(skip)]
+    pub is_dry_run: bool,
+}
+
+impl Cli {
+    /// All commands and options.
+    pub fn grammar() -> clap::Command {
+        dry_run::with_option(Self::command(), "")
+    }
+
+    /// Parses the command line of this process.
+    pub fn from_process() -> std::result::Result<Self, clap::Error> {
+        let matches = Self::grammar().try_get_matches()?;
+        let cli = Self::from_arg_matches(&matches).map_err(|error| error.format(&mut Self::grammar()))?;
+        Ok(Self {
+            is_dry_run: dry_run::is_given(&matches),
+            ..cli
+        })
+    }
 }
 
 /// The commands.
@@ -232,8 +252,11 @@ pub enum Shell {
 }
 
 /// Runs a command. Only those that use a cluster read the context.
-pub async fn run(Cli { global, command }: Cli) -> Result<()> {
-    let (global, out) = (&global, global.out());
+pub async fn run(cli: Cli) -> Result<()> {
+    let (global, command, out) = (&cli.global, cli.command, cli.global.out());
+    if cli.is_dry_run {
+        dry_run::begin(out);
+    }
     let open = || Session::open(global);
     match command {
         Command::Dev(command) => dev::run(&command, out).await,
@@ -290,7 +313,7 @@ fn completion(shell: Shell) -> Result<()> {
         Shell::Fish => clap_complete::Shell::Fish,
     };
     let mut script = Vec::new();
-    clap_complete::generate(shell, &mut Cli::command(), "ctl", &mut script);
+    clap_complete::generate(shell, &mut Cli::grammar(), "ctl", &mut script);
     io::stdout()
         .write_all(&script)
         .map_err(|error| CliError::output(&error))
@@ -298,7 +321,7 @@ fn completion(shell: Shell) -> Result<()> {
 
 fn manual(dir: &Path) -> Result<()> {
     std::fs::create_dir_all(dir)
-        .and_then(|()| clap_mangen::generate_to(Cli::command(), dir))
+        .and_then(|()| clap_mangen::generate_to(Cli::grammar(), dir))
         .map_err(|error| CliError::io(dir.display(), &error))
 }
 
@@ -317,7 +340,7 @@ mod tests {
 
     #[test]
     fn the_grammar_has_no_contradiction() {
-        Cli::command().debug_assert();
+        Cli::grammar().debug_assert();
     }
 
     #[test]

@@ -50,7 +50,7 @@ use self::channels::{channels, endpoint_port};
 use crate::context::{Context, Identity};
 use crate::failure::{CliError, Exit, Result};
 use crate::output::Output;
-use crate::side_effects;
+use crate::{dry_run, side_effects, view};
 
 /// A controller that does not answer a call by then counts as not answering; long polls get this on top.
 pub const CALL_TIMEOUT: Duration = Duration::from_secs(5);
@@ -245,6 +245,7 @@ impl Client {
     }
 
     /// Calls a method. The `request_id` of a change is filled in here, and its side effects are printed.
+    /// With `--dry-run`, a change that would be accepted ends the process instead of returning.
     pub fn ask<R: Rpc>(&self, request: R::Request) -> impl Future<Output = Result<R::Response>> {
         self.ask_with::<R>(request, RetryPolicy::default(), CALL_TIMEOUT)
     }
@@ -261,6 +262,17 @@ impl Client {
         }
         let timeout = timeout + Duration::from_millis(u64::from(R::wait_ms(&request)));
         self.check_level(required_by(&request)).await?;
+        if let Some(out) = dry_run::output().filter(|_| R::METHOD.is_change) {
+            let asked = self.ask_dry(R::METHOD, request.to_wire(), timeout);
+            let mut report = asked.boxed_local().await?;
+            let bytes = std::mem::take(&mut report.response);
+            let mut response: R::Response =
+                decode(bytes.into()).map_err(|status| streams::broken(&status))?;
+            let effects = R::side_effects(&mut response).cloned().unwrap_or_default();
+            view::dry_run::print(out, &response, effects, report)?;
+            // The rest of the command would wait for the change, or report it.
+            std::process::exit(Exit::Ok as i32);
+        }
         let answer = self.ask_encoded(R::METHOD, request.to_wire(), policy, timeout);
         let mut response: R::Response =
             decode(answer.boxed_local().await?).map_err(|status| streams::broken(&status))?;
@@ -268,6 +280,19 @@ impl Client {
             side_effects::report(effects);
         }
         Ok(response)
+    }
+
+    /// Sends a change as the method `DryRun`, which an older controller refuses.
+    async fn ask_dry(
+        &self,
+        method: Method,
+        request: Vec<u8>,
+        timeout: Duration,
+    ) -> Result<v1::DryRunResponse> {
+        let method = method.name.to_owned();
+        let request = v1::DryRunRequest { method, request }.to_wire();
+        let answer = self.ask_encoded(rpc::DryRun::METHOD, request, RetryPolicy::default(), timeout);
+        decode(answer.await?).map_err(|status| streams::broken(&status))
     }
 
     /// The part of [`Client::ask_with`] that is compiled once for all methods.

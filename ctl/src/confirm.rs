@@ -19,7 +19,7 @@ pub struct Consent {
 impl Consent {
     /// Whether [`Self::ask`] prompts. Callers skip the reads that only a prompt needs.
     pub fn is_needed(self) -> bool {
-        !self.yes && is_typed()
+        !self.yes && !crate::dry_run::is_active() && is_typed()
     }
 
     /// Asks `question`, and fails unless the answer is yes.
@@ -28,7 +28,7 @@ impl Consent {
             return Ok(());
         }
         let is_yes = |answer: &str| ["y", "yes"].contains(&answer.to_ascii_lowercase().as_str());
-        prompt(&format!("{} [y/N] ", readable(question)), is_yes)
+        prompt(&format!("{question} [y/N] "), is_yes)
     }
 
     /// Asks before an `action` without undo, such as "Delete image debian".
@@ -56,6 +56,9 @@ fn is_typed() -> bool {
 
 /// Shows `text`, and fails unless the user types `word`. `without_terminal` is the error if nobody can be asked.
 pub fn confirm(text: &str, word: &str, without_terminal: &str) -> Result<()> {
+    if crate::dry_run::is_active() {
+        return Ok(());
+    }
     if !stdin().is_terminal() {
         return Err(refusal(without_terminal));
     }
@@ -64,7 +67,7 @@ pub fn confirm(text: &str, word: &str, without_terminal: &str) -> Result<()> {
 
 fn prompt(text: &str, confirms: impl FnOnce(&str) -> bool) -> Result<()> {
     let mut answer = String::new();
-    let asked = write!(stderr(), "{text}").and_then(|()| stdin().read_line(&mut answer));
+    let asked = write!(stderr(), "{}", readable(text)).and_then(|()| stdin().read_line(&mut answer));
     if asked.is_err() || !confirms(answer.trim()) {
         return Err(refusal("not confirmed, nothing was changed"));
     }

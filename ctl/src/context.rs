@@ -125,7 +125,7 @@ impl Context {
             )
         })?;
         let read = || {
-            let file: ContextFile = serde_json::from_str(&text).map_err(|error| error.to_string())?;
+            let file: ContextFile = drover_text::from_json(&text).map_err(|error| error.to_string())?;
             file.into_context(path, token)
         };
         read().map_err(|what: String| {

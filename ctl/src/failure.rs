@@ -9,7 +9,7 @@ use std::io;
 use drover_proto::{ApiError, Code};
 use serde::Serialize;
 
-use crate::text::readable;
+use crate::text::{bounded, escaped, labelled};
 
 /// The process's exit code. Documented in `ctl --help` and docs/reference/ctl.md; never renumbered.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -52,7 +52,7 @@ pub struct CliError {
     pub code: String,
     /// What is wrong, and what would be right.
     pub message: String,
-    /// The request's field at fault, or empty.
+    /// The request's field at fault, or the option that has set it, or empty.
     pub field: String,
     /// Nobody reads the output any more (a closed pipe): end without a word.
     pub silent: bool,
@@ -138,19 +138,18 @@ impl CliError {
                 #[serde(skip_serializing_if = "str::is_empty")]
                 field: &'a str,
             }
+            let message = bounded(&self.message);
             let error = Error {
                 error: Body {
                     code: &self.code,
-                    message: &self.message,
+                    message: &message,
                     field: &self.field,
                 },
             };
-            eprintln!(
-                "{}",
-                serde_json::to_string(&error).unwrap_or_else(|_| self.message.clone())
-            );
+            let text = serde_json::to_string(&error).unwrap_or_else(|_| message.clone());
+            eprintln!("{}", escaped(&text));
         } else {
-            eprintln!("error: {}", readable(&self.to_string()));
+            eprintln!("error: {}", labelled(&self.to_string()));
         }
     }
 }
@@ -158,7 +157,9 @@ impl CliError {
 impl fmt::Display for CliError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{} [{}]", self.message, self.code)?;
-        if !self.field.is_empty() {
+        if self.field.starts_with("--") {
+            write!(f, " (option {})", self.field)?;
+        } else if !self.field.is_empty() {
             write!(f, " (field {})", self.field)?;
         }
         Ok(())

@@ -32,8 +32,6 @@ pub fn grouped<C: Subcommand>(groups: &[Group]) -> String {
 mod tests {
     use std::path::Path;
 
-    use clap::CommandFactory;
-
     use super::*;
     use crate::args::{COMMAND_GROUPS, Cli, Command};
     use crate::commands::vm::{VM_GROUPS, VmCommand};
@@ -44,7 +42,7 @@ mod tests {
     /// What `ctl … --help` prints.
     fn help(path: &[&str]) -> String {
         let words = path.iter().copied().chain(["--help"]);
-        let printed = Cli::command().term_width(SCREEN.0).try_get_matches_from(words);
+        let printed = Cli::grammar().term_width(SCREEN.0).try_get_matches_from(words);
         printed.unwrap_err().render().to_string()
     }
 
@@ -62,7 +60,7 @@ mod tests {
     #[test]
     fn the_help_texts_are_those_of_the_file() {
         let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/help.txt");
-        let texts = help_texts(&Cli::command(), &["ctl"]);
+        let texts = help_texts(&Cli::grammar(), &["ctl"]);
         if std::env::var_os("DROVER_WRITE_HELP").is_some() {
             std::fs::write(&path, &texts).unwrap();
         }
@@ -111,7 +109,7 @@ mod tests {
 
     #[test]
     fn ctl_keeps_its_released_commands_and_options() {
-        drover_interfaces::assert_nothing_removed("ctl", spellings(&Cli::command(), "ctl"));
+        drover_interfaces::assert_nothing_removed("ctl", spellings(&Cli::grammar(), "ctl"));
     }
 
     #[test]

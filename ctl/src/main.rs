@@ -16,10 +16,12 @@ mod confirm;
 mod context;
 mod dev;
 mod download;
+mod dry_run;
 mod failure;
 mod help;
 mod interrupt;
 mod name;
+mod option_names;
 mod output;
 mod setup;
 mod side_effects;
@@ -33,7 +35,6 @@ mod wait;
 
 use std::process::ExitCode;
 
-use clap::Parser;
 use clap::error::ErrorKind;
 use drover_emulated_host::inside::{SERVE, serve};
 
@@ -50,7 +51,7 @@ fn main() -> ExitCode {
         };
     }
     drover_pki::install_provider();
-    let mut cli = match Cli::try_parse() {
+    let mut cli = match Cli::from_process() {
         Ok(cli) => cli,
         Err(error) => return wrong_usage(&error),
     };
@@ -68,7 +69,13 @@ fn main() -> ExitCode {
     runtime.shutdown_background();
     match outcome {
         Ok(()) => ExitCode::from(Exit::Ok as u8),
-        Err(failure) => end(&failure, json),
+        Err(mut failure) => {
+            let words: Vec<String> = std::env::args_os()
+                .filter_map(|word| word.into_string().ok())
+                .collect();
+            option_names::reword(&mut failure, &words, json);
+            end(&failure, json)
+        }
     }
 }
 

@@ -1,6 +1,9 @@
 //! Results on standard output: tables for people, JSON for scripts, names alone for `--quiet`.
 //!
 //! Notes about what was done are results of the table form too; in JSON the object itself tells.
+//!
+//! Results quote users, guests and hosts. A row of a list and an item of a stream are therefore always one line, and the further
+//! lines of a field stay in the column of the values.
 
 use std::io::{self, IsTerminal, Write};
 
@@ -10,7 +13,7 @@ use serde::Serialize;
 
 use crate::failure::{CliError, Result};
 use crate::side_effects;
-use crate::text::readable;
+use crate::text::{escaped, labelled, one_line, readable};
 
 /// Something that is a row in a list.
 pub trait Tabular: Serialize {
@@ -70,7 +73,7 @@ impl Output {
             return print(&pretty(&items)?);
         }
         if self.quiet {
-            return items.iter().try_for_each(|item| print(&readable(item.id())));
+            return items.iter().try_for_each(|item| print(&one_line(item.id())));
         }
         print(&list_text(items))
     }
@@ -112,19 +115,20 @@ impl Output {
                 serde_json::to_string(item).map_err(|error| CliError::output(&io::Error::other(error)))?;
             return print(&text);
         }
-        print(&readable(line))
+        print(&one_line(line))
     }
 
     /// A note for people, on standard error.
     pub fn note(self, text: &str) {
         if self.is_verbose() {
-            eprintln!("{}", readable(text));
+            let (blank_lines, note) = text.split_at(text.len() - text.trim_start_matches('\n').len());
+            eprintln!("{blank_lines}{}", labelled(note));
         }
     }
 
     /// A warning that data may be lost. Unlike a note, it is also printed for scripts.
     pub fn warn(text: &str) {
-        eprintln!("warning: {}", readable(text));
+        eprintln!("warning: {}", labelled(text));
     }
 
     /// A note while a console is attached. The terminal is raw then, and does not return the carriage by itself.
@@ -138,7 +142,8 @@ impl Output {
 
 /// A list as a table with headings.
 pub fn list_text<T: Tabular>(items: &[T]) -> String {
-    let row = |item: &T| item.row().into_iter().map(one_word).collect();
+    let cell = |text: String| one_word(one_line(&text).into_owned());
+    let row = |item: &T| item.row().into_iter().map(cell).collect();
     table(Some(T::HEAD), items.iter().map(row))
 }
 
@@ -153,10 +158,10 @@ fn one_word(cell: String) -> String {
     }
 }
 
-/// Prints a line.
+/// Prints a line. Unsafe characters that are left, as in JSON, become escapes.
 pub fn print(text: &str) -> Result<()> {
     let mut stdout = io::stdout().lock();
-    writeln!(stdout, "{text}")
+    writeln!(stdout, "{}", escaped(text))
         .and_then(|()| stdout.flush())
         .map_err(|error| CliError::output(&error))
 }
@@ -211,6 +216,12 @@ mod tests {
         let text = table(None, [row].into_iter());
         assert!(!text.contains(char::is_control), "{text:?}");
         assert_eq!(readable("größe\tja\n"), "größe\tja\n");
+    }
+
+    #[test]
+    fn further_lines_of_a_field_stay_in_the_column_of_the_values() {
+        let row = vec!["note".to_owned(), "ours\nstate  running".to_owned()];
+        assert_eq!(table(None, [row].into_iter()), "note  ours\n      state  running");
     }
 
     #[test]

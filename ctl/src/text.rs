@@ -1,14 +1,18 @@
 //! Text on its way to a terminal, be it a result, a note or an error.
 
-use std::borrow::Cow;
+pub use drover_text::{escaped, one_line, readable};
 
-/// A text for people, without what a terminal would take for a command: names, reasons and events hold words of guests and hosts.
-pub fn readable(text: &str) -> Cow<'_, str> {
-    let is_unfit = |character: char| character.is_control() && !['\n', '\t'].contains(&character);
-    match text.contains(is_unfit) {
-        true => text.replace(is_unfit, "\u{fffd}").into(),
-        false => text.into(),
-    }
+/// Maximum size of an error, a warning or a note. It leaves room for the output of a few programs that have failed.
+const MESSAGE_BYTES_MAX: usize = 16 << 10;
+
+/// An error, a warning or a note without its middle, if it is too long.
+pub fn bounded(text: &str) -> String {
+    drover_text::shortened(text, MESSAGE_BYTES_MAX).into_owned()
+}
+
+/// A note, or the text after `error:` or `warning:`. Further lines are indented, so that none passes for a message of its own.
+pub fn labelled(text: &str) -> String {
+    bounded(&readable(text).replace('\n', "\n  "))
 }
 
 /// A word for a shell.

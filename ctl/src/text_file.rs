@@ -1,10 +1,12 @@
-//! Reads the small files that options name. Errors never quote the content, which may be secret.
+//! Reads and writes the small files that options name. Errors never quote the content, which may be secret.
 
 use std::borrow::Cow;
 use std::fmt::Display;
 use std::fs::File;
-use std::io::Read;
+use std::io::{self, ErrorKind, Read, Write};
 use std::path::Path;
+
+use tempfile::NamedTempFile;
 
 use crate::failure::{CliError, Result};
 
@@ -39,4 +41,41 @@ pub fn read_bytes(path: &Path) -> Result<Vec<u8>> {
         )));
     }
     Ok(bytes)
+}
+
+/// Creates a file durably, readable only by its owner. A failed write leaves no file, and no file is replaced.
+pub fn write_new(path: &Path, content: &[u8]) -> io::Result<()> {
+    let folder = path.parent().filter(|folder| !folder.as_os_str().is_empty());
+    let folder = folder.unwrap_or(Path::new("."));
+    // A temporary file has mode 0600.
+    let mut staged = NamedTempFile::new_in(folder)?;
+    staged.write_all(content)?;
+    staged.as_file().sync_all()?;
+    if let Err(refusal) = staged.persist_noclobber(path) {
+        if path.symlink_metadata().is_ok() {
+            return Err(refusal.error);
+        }
+        // Some FUSE file systems have neither hard links nor an exclusive rename.
+        refusal.file.persist(path)?;
+    }
+    match File::open(folder) {
+        // A folder may be writable without being readable.
+        Err(error) if error.kind() == ErrorKind::PermissionDenied => Ok(()),
+        opened => opened?.sync_all(),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_failed_write_leaves_no_file() {
+        let folder = tempfile::tempdir().unwrap();
+        let path = folder.path().join("backup");
+        write_new(&path, b"first").unwrap();
+        assert!(write_new(&path, b"second").is_err());
+        assert_eq!(std::fs::read(&path).unwrap(), b"first");
+        assert_eq!(std::fs::read_dir(folder.path()).unwrap().count(), 1);
+    }
 }

@@ -243,6 +243,11 @@ groups:
         annotations:
           summary: "The witness on {{ $labels.subject }} does not answer."
           runbook: docs/runbooks/alerts.md#droverwitnessmissing
+      - alert: DroverControllerDiskNearlyFull
+        expr: subject:drover_problem:age_seconds{kind="controller_disk_nearly_full"} >= 60
+        annotations:
+          summary: "The disk of {{ $labels.subject }} is nearly full."
+          runbook: docs/runbooks/alerts.md#drovercontrollerdisknearlyfull
       - alert: DroverClockSkew
         expr: subject:drover_problem:age_seconds{kind="clock_skew"} >= 60
         annotations:
@@ -317,11 +322,14 @@ groups:
         expr: |
           subject:drover_problem:age_seconds{kind="vm_unknown"} >= 15
             or subject:drover_problem:age_seconds{kind="vm_waits"} >= 300
+            or subject:drover_problem:age_seconds{kind="vm_waits", severity="critical"} >= 15
         annotations:
           summary: "{{ $labels.subject }} should run, but its host is lost or no host can take it."
           runbook: docs/runbooks/alerts.md#drovervmwaits
       - alert: DroverVmFailed
-        expr: subject:drover_problem:age_seconds{kind="vm_failed"} >= 60
+        expr: |
+          subject:drover_problem:age_seconds{kind="vm_failed"} >= 60
+            or subject:drover_problem:age_seconds{kind="vm_failed", severity="critical"} >= 15
         annotations:
           summary: "{{ $labels.subject }} has failed."
           runbook: docs/runbooks/alerts.md#drovervmfailed

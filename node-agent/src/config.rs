@@ -151,10 +151,16 @@ impl Config {
         // VMMs run in their own folders, so all paths must be absolute.
         let path_full = std::path::absolute(path).map_err(unreadable)?;
         let base = path_full.parent().unwrap_or(Path::new("/"));
-        let mut config: Config = serde_json::from_str(&text).map_err(|cause| ConfigError::Form {
+        let mut config: Config = drover_text::from_json(&text).map_err(|cause| ConfigError::Form {
             path: path.to_owned(),
             cause,
         })?;
+        // The names of the local pools contain the host's, so check that first.
+        if !is_name(&config.name) {
+            let name = &config.name;
+            let problem = format!("invalid name {name:?}, expected 1 to 63 characters of a-z, 0-9 and -");
+            return Err(invalid("name", problem));
+        }
         for field in [&mut config.data_dir, &mut config.images_dir, &mut config.vmm] {
             *field = base.join(&field);
         }
@@ -294,6 +300,15 @@ mod tests {
         assert_eq!(read(&value).unwrap().pools["nvme-host1"], Path::new("/mnt/nvme"));
         value["local_pools"] = serde_json::json!({"fast-ssd": "/mnt/ssd"});
         assert!(read(&value).unwrap_err().contains("invalid kind \"fast-ssd\""));
+    }
+
+    #[test]
+    fn an_invalid_host_name_is_not_blamed_on_the_local_pool() {
+        let mut value = sample();
+        value["name"] = "Host_1".into();
+        value["local_pool"] = "pool".into();
+        let error = read(&value).unwrap_err();
+        assert!(error.contains("name: invalid name \"Host_1\""), "{error}");
     }
 
     fn read(value: &serde_json::Value) -> Result<Config, String> {

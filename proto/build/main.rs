@@ -89,6 +89,7 @@ fn main() -> Result<()> {
             "drover.v1.CallCephRequest",
             "drover.v1.CephClient",
             "drover.v1.CephIdentity",
+            "drover.v1.ChangePasswordRequest",
             "drover.v1.ChangeUserRequest",
             "drover.v1.CloudInit",
             "drover.v1.CloudSeed",

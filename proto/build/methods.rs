@@ -9,7 +9,14 @@ use crate::Result;
 use crate::options::Options;
 
 pub fn generate(pool: &DescriptorPool) -> Result<String> {
-    let [mut code, mut all, mut unary, mut scopes, mut commands] = [const { String::new() }; 5];
+    let [
+        mut code,
+        mut all,
+        mut unary,
+        mut scopes,
+        mut commands,
+        mut dry_runs,
+    ] = [const { String::new() }; 6];
     for method in methods(pool, "Controller")? {
         let name = method.name();
         let operation = Options::of("operation", name, &method.options())?;
@@ -26,6 +33,9 @@ pub fn generate(pool: &DescriptorPool) -> Result<String> {
         }
         if operation.get("command", Value::as_bool) {
             write!(commands, "{name} ")?;
+        }
+        if operation.get("dry_run", Value::as_bool) {
+            write!(dry_runs, "{name} ")?;
         }
     }
     writeln!(code, "/// All methods of the service `Controller`.")?;
@@ -45,6 +55,11 @@ pub fn generate(pool: &DescriptorPool) -> Result<String> {
             "command_methods",
             commands,
             "`Marker` for each method with the option `command`",
+        ),
+        (
+            "dry_run_methods",
+            dry_runs,
+            "`Marker` for each method with the option `dry_run`",
         ),
     ] {
         writeln!(code, "/// Calls a macro with {what}.\n#[macro_export]")?;
@@ -88,6 +103,10 @@ fn marker(method: &MethodDescriptor, operation: &Options) -> Result<String> {
         role => format!("Who::Role(v1::Role::{})", role.to_upper_camel_case()),
     };
     let is_change = operation.get("change", Value::as_bool) || operation.get("command", Value::as_bool);
+    let has_dry_run = operation.get("dry_run", Value::as_bool);
+    if has_dry_run && !is_change {
+        return Err(format!("{name} has `dry_run`, but is no change").into());
+    }
     let mut functions = String::new();
     if is_change && !method.is_client_streaming() {
         functions += "fn request_id(request: &mut Self::Request) -> Option<&mut String> { Some(&mut request.request_id) }";
@@ -111,7 +130,7 @@ fn marker(method: &MethodDescriptor, operation: &Options) -> Result<String> {
         "/// The method `{name}`.
         pub struct {name};
         impl Rpc for {name} {{
-            const METHOD: Method = Method {{ name: {name:?}, path: {path:?}, who: {who}, is_change: {is_change} }};
+            const METHOD: Method = Method {{ name: {name:?}, path: {path:?}, who: {who}, is_change: {is_change}, has_dry_run: {has_dry_run} }};
             type Request = v1::{request};
             type Response = v1::{response};
             {functions}

@@ -5,6 +5,7 @@
 
 use std::fmt;
 
+use drover_text::short_line;
 use tonic::codegen::http::StatusCode;
 use tonic::metadata::MetadataValue;
 use tonic::{Code as Grpc, Status};
@@ -17,6 +18,21 @@ pub const CODE_KEY: &str = "drover-code";
 pub const FIELD_KEY: &str = "drover-field";
 /// Metadata key for the seconds after which a retry can succeed.
 const RETRY_AFTER_KEY: &str = "drover-retry-after";
+/// Maximum size of a message that a client gets. gRPC sends it in a header, where percent-encoding may triple it, and clients
+/// reject more than 16 KiB of headers.
+pub const MESSAGE_BYTES_MAX: usize = 5_000;
+/// Maximum size of the name of an error's field, which may be a key that the client has made up.
+const FIELD_BYTES_MAX: usize = 256;
+
+/// The message of an error or an event as clients get it: one bounded line, whatever it quotes.
+pub fn shown_message(message: &str) -> String {
+    short_line(message, MESSAGE_BYTES_MAX)
+}
+
+/// Like [`shown_message`], for the name of an error's field.
+pub fn shown_field(field: &str) -> String {
+    short_line(field, FIELD_BYTES_MAX)
+}
 
 macro_rules! codes {
     ($($(#[$doc:meta])* $variant:ident = $text:literal, $grpc:ident;)*) => {
@@ -460,11 +476,11 @@ impl std::error::Error for ApiError {}
 
 impl From<ApiError> for Status {
     fn from(fault: ApiError) -> Self {
-        let mut status = Status::new(fault.code.grpc(), fault.message);
+        let mut status = Status::new(fault.code.grpc(), shown_message(&fault.message));
         status
             .metadata_mut()
             .insert(CODE_KEY, MetadataValue::from_static(fault.code.as_str()));
-        if let Ok(field) = MetadataValue::try_from(fault.field.as_str())
+        if let Ok(field) = MetadataValue::try_from(shown_field(&fault.field).as_str())
             && !fault.field.is_empty()
         {
             status.metadata_mut().insert(FIELD_KEY, field);
@@ -515,6 +531,16 @@ mod tests {
         let status = Status::from(fault.clone());
         assert_eq!(status.code(), Grpc::NotFound);
         assert_eq!(ApiError::from(&status), fault);
+    }
+
+    #[test]
+    fn a_status_is_one_bounded_line() {
+        let key = "k".repeat(250_000);
+        let fault = ApiError::new(Code::InvalidArgument, format!("unknown key a\n{key}; remove it"));
+        let ApiError { message, field, .. } = ApiError::from(&Status::from(fault.field(key)));
+        assert!(message.starts_with("unknown key a\\nk") && message.ends_with("k; remove it"));
+        assert!(message.len() <= MESSAGE_BYTES_MAX);
+        assert!(field.starts_with('k') && field.len() <= FIELD_BYTES_MAX);
     }
 
     #[test]

@@ -28,6 +28,8 @@ pub struct Method {
     pub who: Who,
     /// Whether the method changes the cluster.
     pub is_change: bool,
+    /// Whether the method `DryRun` accepts it.
+    pub has_dry_run: bool,
 }
 
 /// A method of the service `Controller`.

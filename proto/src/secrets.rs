@@ -28,6 +28,7 @@ show_only! {
     CallCephRequest { action, pool, fsid, osds, name }
     CephClient { fsid, monitors, pool }
     CephIdentity { fsid, network }
+    ChangePasswordRequest { request_id }
     ChangeUserRequest { request_id, name, set_roles, roles, disabled }
     CreateJoinTokenRequest { request_id, valid_ms, uses }
     CreateToken { token, valid_ms }
@@ -98,7 +99,7 @@ mod tests {
             secret_hash: bytes(),
             ..Default::default()
         };
-        let messages: [&dyn fmt::Debug; 18] = [
+        let messages: [&dyn fmt::Debug; 19] = [
             &v1::CallCephRequest {
                 maintenance_key: text(),
                 ..Default::default()
@@ -116,9 +117,15 @@ mod tests {
                 password: text(),
                 ..Default::default()
             },
+            &v1::ChangePasswordRequest {
+                current_password: text(),
+                new_password: text(),
+                ..Default::default()
+            },
             &v1::ChangeUserRequest {
                 password: Some(text()),
                 password_hash: text(),
+                replaced_hash: text(),
                 ..Default::default()
             },
             &v1::CreateToken {

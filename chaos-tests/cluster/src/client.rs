@@ -771,11 +771,7 @@ impl Client {
 
     /// The newest event's number.
     pub fn last_event(&self) -> Result<u64, ApiError> {
-        let request = ListEventsRequest {
-            after_seq: 0,
-            wait_ms: 0,
-            limit: 0,
-        };
+        let request = ListEventsRequest::default();
         self.call(&request, |mut client, request| async move {
             client.list_events(request).await
         })

@@ -52,12 +52,17 @@ fn json(notification: &Notification) -> Value {
     let omitted = notification
         .omitted
         .saturating_add(notification.entries.len() - problems.len());
+    // A receiver may show only these two keys, or raise an alarm by the severity.
+    let (severity, title) = match notification.status() {
+        Some(Status::Ended) => ("resolved", format!("Resolved: {}", notification.title)),
+        _ => (severity_name(notification.severity), notification.title.clone()),
+    };
     json!({
         "id": notification.id,
         "cluster": notification.cluster,
         "time_ms": notification.time_ms,
-        "severity": severity_name(notification.severity),
-        "title": notification.title,
+        "severity": severity,
+        "title": title,
         "omitted": omitted,
         "problems": problems,
     })

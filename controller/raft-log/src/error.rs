@@ -49,6 +49,9 @@ pub enum StorageError {
     /// The caller violated the rules of the trait.
     #[error("refused write: {0}")]
     Refused(String),
+    /// The disk has no space left. The text has the operation and the system's error.
+    #[error("the disk of data_dir is full; free some space on it ({0})")]
+    Full(String),
     /// The disk or RocksDB failed.
     #[error("{doing}: {problem}")]
     Io {
@@ -60,11 +63,13 @@ pub enum StorageError {
 }
 
 impl StorageError {
-    /// An [`StorageError::Io`] from any error.
+    /// A [`StorageError::Full`] or [`StorageError::Io`] from any error.
     pub(crate) fn io(doing: &'static str, problem: impl std::fmt::Display) -> Self {
-        Self::Io {
-            doing,
-            problem: problem.to_string(),
+        let problem = problem.to_string();
+        // RocksDB's C interface returns only the text of an error.
+        if problem.contains("No space left on device") || problem.contains("Disk quota exceeded") {
+            return Self::Full(format!("{doing}: {problem}"));
         }
+        Self::Io { doing, problem }
     }
 }

@@ -52,6 +52,15 @@ pub struct RaftSnapshot {
     pub data: Vec<u8>,
 }
 
+/// The space of the file system that holds a store.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct DiskSpace {
+    /// The file system's size.
+    pub size_bytes: u64,
+    /// The space that is available without privileges.
+    pub free_bytes: u64,
+}
+
 /// Maximum entry size, in bytes. Must fit into one gRPC message.
 pub const ENTRY_BYTES_MAX: usize = 4 << 20;
 /// Maximum snapshot size, in bytes. A snapshot is held in memory while it is written and sent.
@@ -98,4 +107,9 @@ pub trait LogStore: Send + Sync + 'static {
     fn save_snapshot(&self, snapshot: &RaftSnapshot, done: OnDurable);
     /// The newest snapshot.
     fn snapshot(&self) -> Result<Option<RaftSnapshot>, StorageError>;
+
+    /// The disk's space as measured some seconds ago, if it is known. Never waits for the disk.
+    fn disk_space(&self) -> Option<DiskSpace> {
+        None
+    }
 }

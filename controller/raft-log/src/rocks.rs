@@ -14,11 +14,11 @@ use std::ops::Range;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-use rocksdb::{DB, DBRecoveryMode, Options, ReadOptions, WriteBatch};
+use rocksdb::{DB, DBRecoveryMode, LogLevel, Options, ReadOptions, WriteBatch};
 
 use crate::memory::check_append;
 use crate::writer::{Writer, read_mark};
-use crate::{Entry, LogStore, OnDurable, RaftSnapshot, SNAPSHOT_BYTES_MAX, StorageError, record};
+use crate::{DiskSpace, Entry, LogStore, OnDurable, RaftSnapshot, SNAPSHOT_BYTES_MAX, StorageError, record};
 
 /// Version of the layout above.
 const FORMAT: u32 = 1;
@@ -356,6 +356,10 @@ impl LogStore for RocksStore {
             data,
         }))
     }
+
+    fn disk_space(&self) -> Option<DiskSpace> {
+        self.writer.disk_space()
+    }
 }
 
 fn options() -> Options {
@@ -373,6 +377,9 @@ fn options() -> Options {
     options.set_level_zero_file_num_compaction_trigger(16);
     options.set_level_zero_slowdown_writes_trigger(80);
     options.set_level_zero_stop_writes_trigger(144);
+    // RocksDB 7.8 aborts the process after a failed write to its diagnostic log, which is the first to fail on a full disk. At
+    // this level it writes that log only while it opens the store.
+    options.set_log_level(LogLevel::Header);
     // Limit the number and size of RocksDB's diagnostic log files.
     options.set_keep_log_file_num(2);
     options.set_max_log_file_size(1 << 20);
@@ -468,6 +475,7 @@ mod tests {
             "write_buffer_size=4194304",
             "max_write_buffer_number=6",
             "level0_stop_writes_trigger=144",
+            "info_log_level=HEADER_LEVEL",
             "keep_log_file_num=2",
             "max_log_file_size=1048576",
         ] {

@@ -1,20 +1,25 @@
 //! The writer thread: takes all waiting writes, syncs the WAL once, then notifies each caller in order.
 //!
-//! This keeps `fsync` off the async workers, and one `fsync` serves many appends (group commit).
+//! This keeps `fsync` off the async workers, and one `fsync` serves many appends (group commit). The thread also measures
+//! the disk's free space, so that no caller waits for that either.
 
 use std::fs::File;
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
-use std::sync::mpsc::{Receiver, SyncSender, sync_channel};
-use std::sync::{Arc, OnceLock};
+use std::sync::mpsc::{Receiver, RecvTimeoutError, SyncSender, sync_channel};
+use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 use std::thread::JoinHandle;
+use std::time::{Duration, Instant};
 
 use rocksdb::DB;
+use rustix::fs::statvfs;
 
-use crate::{OnDurable, StorageError, sync_delay};
+use crate::{DiskSpace, OnDurable, StorageError, sync_delay};
 
 /// Maximum number of writes waiting for a sync; further callers block until the disk catches up.
 const QUEUE_MAX: usize = 4096;
+/// Minimum time between two measurements of the free space. The maximum is twice as long.
+const MEASURE_INTERVAL: Duration = Duration::from_secs(5);
 
 /// The file of the sync mark: the sequence number of the newest sync and its CRC.
 const MARK_FILE: &str = "synced";
@@ -24,6 +29,7 @@ const MARK_BYTES: usize = 12;
 pub(crate) struct Writer {
     queue: Option<SyncSender<OnDurable>>,
     thread: Option<JoinHandle<()>>,
+    space: Arc<Mutex<Option<DiskSpace>>>,
     failed: Arc<OnceLock<StorageError>>,
 }
 
@@ -38,7 +44,9 @@ impl Writer {
         let mark = mark.map_err(|error| StorageError::io("opening the sync mark", error))?;
         let (queue, waiting) = sync_channel(QUEUE_MAX);
         let failed = Arc::new(OnceLock::new());
+        let space = Arc::new(Mutex::new(measure(folder)));
         let worker = Worker {
+            space: space.clone(),
             db,
             mark,
             folder: folder.to_owned(),
@@ -51,6 +59,7 @@ impl Writer {
         Ok(Self {
             queue: Some(queue),
             thread: Some(thread),
+            space,
             failed,
         })
     }
@@ -67,6 +76,11 @@ impl Writer {
                 "the writer thread has ended",
             )));
         }
+    }
+
+    /// The last measurement of the disk's space.
+    pub(crate) fn disk_space(&self) -> Option<DiskSpace> {
+        *self.space.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Returns the first write or sync error, if any. The error is never cleared.
@@ -90,6 +104,7 @@ impl Drop for Writer {
 }
 
 struct Worker {
+    space: Arc<Mutex<Option<DiskSpace>>>,
     db: Arc<DB>,
     mark: File,
     folder: PathBuf,
@@ -98,9 +113,18 @@ struct Worker {
 
 impl Worker {
     fn run(&self, waiting: &Receiver<OnDurable>) {
-        let mut group = Vec::new();
-        while let Ok(first) = waiting.recv() {
-            group.push(first);
+        let (mut group, mut measured) = (Vec::new(), Instant::now());
+        loop {
+            if measured.elapsed() >= MEASURE_INTERVAL {
+                let space = measure(&self.folder);
+                *self.space.lock().unwrap_or_else(PoisonError::into_inner) = space;
+                measured = Instant::now();
+            }
+            match waiting.recv_timeout(MEASURE_INTERVAL) {
+                Ok(first) => group.push(first),
+                Err(RecvTimeoutError::Timeout) => continue,
+                Err(RecvTimeoutError::Disconnected) => return,
+            }
             group.extend(waiting.try_iter().take(QUEUE_MAX));
             sync_delay::wait(&self.folder);
             let result = self.sync();
@@ -137,6 +161,15 @@ impl Worker {
             .write_all_at(&mark, 0)
             .map_err(|error| StorageError::io("writing the sync mark", error))
     }
+}
+
+/// `None` if the file system does not report its space.
+fn measure(folder: &Path) -> Option<DiskSpace> {
+    let stat = statvfs(folder).ok().filter(|stat| stat.f_blocks > 0)?;
+    Some(DiskSpace {
+        size_bytes: stat.f_blocks.saturating_mul(stat.f_frsize),
+        free_bytes: stat.f_bavail.saturating_mul(stat.f_frsize),
+    })
 }
 
 /// The last synced sequence number; 0 if there is no mark (it is not synced, so a power failure may lose it).

@@ -38,6 +38,7 @@ use self::agents::pacing::Pacing;
 pub(crate) use self::auth::caller::{Caller, Service};
 use self::backups::stores::Stores;
 use self::calls::channels::Channels;
+pub(crate) use self::calls::dry_run::{DryRun, no_dry_run};
 use self::calls::overload::Overload;
 use self::calls::places::Places;
 pub(crate) use self::calls::side_effects::with_side_effects;
@@ -89,6 +90,8 @@ pub(crate) struct Shared {
     /// The VM labels in `oidc.roles`.
     sso_labels: OnceLock<Vec<String>>,
     admission: Admission,
+    /// Dry runs take turns of their own, so that they neither delay real starts nor count against them.
+    dry_run_admission: Admission,
 }
 
 impl Api {
@@ -119,6 +122,7 @@ impl Api {
                 api_addr: OnceLock::new(),
                 sso_labels: OnceLock::new(),
                 admission: Admission::default(),
+                dry_run_admission: Admission::default(),
                 overload: Overload::default(),
                 pacing: Pacing::default(),
             }),
@@ -182,6 +186,12 @@ fn new_id(prefix: &str, number: u64) -> String {
 /// The requested maximum length of a list; 0 means no limit.
 fn limit_of(limit: u32) -> usize {
     if limit == 0 { usize::MAX } else { limit as usize }
+}
+
+/// Whether a search for `wanted` finds `text`. Names, labels and addresses are ASCII.
+fn contains_ignoring_case(text: &str, wanted: &str) -> bool {
+    let is_wanted = |part: &[u8]| part.eq_ignore_ascii_case(wanted.as_bytes());
+    wanted.is_empty() || text.as_bytes().windows(wanted.len()).any(is_wanted)
 }
 
 /// The requested wait, capped at `WAIT_MAX`.

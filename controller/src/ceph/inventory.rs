@@ -4,8 +4,9 @@ use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 use drover_proto::v1::{CephCluster, CephDaemon, CephEvent, CephPermit, CephPhase, NoteCeph};
-use drover_state::State;
 use drover_state::limits::{CEPH_CHANGES_MAX, CEPH_DAEMONS_MAX};
+use drover_state::notifications::EventKind;
+use drover_state::{State, event_kind};
 
 use super::locations::{Locations, Owners};
 use super::observer::Latest;
@@ -77,8 +78,11 @@ impl Inventory {
                     } else {
                         MONITOR_MEMORY_MIB
                     };
-                    note.events
-                        .push(event("ceph.adopted", &new, "was found in Ceph, and is adopted"));
+                    note.events.push(event(
+                        event_kind!("ceph.adopted"),
+                        &new,
+                        "was found in Ceph, and is adopted",
+                    ));
                 }
                 note.changed.push(new);
             }
@@ -104,10 +108,10 @@ impl Inventory {
 
 fn report_as(daemon: &mut CephDaemon, is_up: bool) -> CephEvent {
     let (kind, what) = match (is_up, daemon.is_osd()) {
-        (false, true) => ("ceph.disk_down", "is down"),
-        (false, false) => ("ceph.monitor_down", "is down"),
-        (true, true) => ("ceph.disk_up", "is up again"),
-        (true, false) => ("ceph.monitor_up", "is up again"),
+        (false, true) => (event_kind!("ceph.disk_down"), "is down"),
+        (false, false) => (event_kind!("ceph.monitor_down"), "is down"),
+        (true, true) => (event_kind!("ceph.disk_up"), "is up again"),
+        (true, false) => (event_kind!("ceph.monitor_up"), "is up again"),
     };
     daemon.reported_down = !is_up;
     event(kind, daemon, what)
@@ -146,9 +150,9 @@ pub(super) fn addresses_to_locate(record: &CephCluster, reading: &Reading) -> Ve
         .collect()
 }
 
-pub(super) fn event(kind: &str, daemon: &CephDaemon, what: &str) -> CephEvent {
+pub(super) fn event(kind: EventKind, daemon: &CephDaemon, what: &str) -> CephEvent {
     CephEvent {
-        kind: kind.to_owned(),
+        kind: kind.name().to_owned(),
         host: daemon.host.clone(),
         message: format!("{} {what}", with_disk(daemon)),
     }

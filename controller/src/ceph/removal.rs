@@ -14,8 +14,8 @@ use std::time::{Duration, Instant};
 
 use drover_proto::ceph::COPIES;
 use drover_proto::v1::{CephAction, CephCluster, CephDaemon, CephPermit, CephPhase, CephQuestion, NoteCeph};
-use drover_state::State;
 use drover_state::limits::CEPH_CHANGES_MAX;
+use drover_state::{State, event_kind};
 
 use super::changes::{Attempts, Change, LATE_CHANGE_MAX};
 use super::inventory::event;
@@ -135,9 +135,9 @@ impl Removals {
                 }
                 CephPhase::Purging if is_deleted(reading, attempts, daemon) => {
                     let kind = if daemon.is_osd() {
-                        "ceph.disk_removed"
+                        event_kind!("ceph.disk_removed")
                     } else {
-                        "ceph.monitor_removed"
+                        event_kind!("ceph.monitor_removed")
                     };
                     note.events.push(event(kind, daemon, "is removed from Ceph"));
                     note.dropped.push(daemon.clone());

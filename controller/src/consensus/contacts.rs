@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 use drover_proto::v1::AppendEntriesResponse;
+use drover_storage::DiskSpace;
 use parking_lot::Mutex;
 
 use super::levels::Levels;
@@ -23,6 +24,7 @@ pub(crate) struct PeerContacts {
 struct Contact {
     answered: Option<Instant>,
     disk_hangs: bool,
+    disk_space: Option<DiskSpace>,
     stamp: u64,
 }
 
@@ -41,6 +43,10 @@ impl PeerContacts {
         let mut peers = self.peers.lock();
         let contact = peers.entry(peer).or_default();
         (contact.disk_hangs, contact.stamp) = (answer.disk_hangs, answer.stamp);
+        contact.disk_space = (answer.disk_size_bytes > 0).then_some(DiskSpace {
+            size_bytes: answer.disk_size_bytes,
+            free_bytes: answer.disk_free_bytes,
+        });
     }
 
     /// Whether `peer` answered within the last `window`.
@@ -56,6 +62,11 @@ impl PeerContacts {
     /// The timestamp in the last response of `peer`, which the leader echoes back; see `freshness`.
     pub(crate) fn stamp(&self, peer: u64) -> u64 {
         self.of(peer).stamp
+    }
+
+    /// The space that `peer` last reported for its disk.
+    pub(crate) fn disk_space(&self, peer: u64) -> Option<DiskSpace> {
+        self.of(peer).disk_space
     }
 
     fn of(&self, peer: u64) -> Contact {

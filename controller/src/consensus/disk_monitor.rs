@@ -1,21 +1,39 @@
-//! Probes this member's disk when the leader asks, and stops the member if its disk hangs.
+//! Probes this member's disk when the leader asks, stops the member if its disk hangs, and reports the members' free space.
 
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use drover_proto::{ApiError, Code};
-use drover_storage::LogStore;
+use drover_storage::{DiskSpace, LogStore};
 use tokio::time::sleep;
 
 use super::fatal_error::FatalError;
 use super::freshness::ignores_hung_disk;
 use super::state_machine::Shared;
 use super::types::Raft;
+use super::{Consensus, Inner};
 
 /// A member shuts down after a write has been pending for this long.
 const WRITE_TIMEOUT: Duration = Duration::from_secs(30);
 /// Pause between two probes, and between two checks.
 const INTERVAL: Duration = Duration::from_millis(500);
+
+impl Inner {
+    pub(super) fn own_disk_space(&self) -> Option<DiskSpace> {
+        self.store.upgrade()?.disk_space()
+    }
+}
+
+impl Consensus {
+    /// The space on the disk of the member `id`. Only the leader has values for peers.
+    pub(crate) fn disk_space(&self, id: u64) -> Option<DiskSpace> {
+        if id == self.inner.me.id {
+            return self.inner.own_disk_space();
+        }
+        let leads = self.inner.leading.borrow().is_some();
+        self.inner.contacts.disk_space(id).filter(|_| leads)
+    }
+}
 
 /// Measures the disk's sync latency whenever the leader requests a probe.
 pub(crate) async fn probe(shared: Arc<Shared>, store: Weak<dyn LogStore>, fatal_error: FatalError) {

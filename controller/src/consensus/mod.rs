@@ -204,7 +204,17 @@ impl Consensus {
     /// # Errors
     /// Like [`Self::propose`].
     pub(crate) async fn propose_timed(&self, mut command: v1::Command) -> Result<Timed, ApiError> {
-        self.read(|state| drover_state::prepare_messages(state, &mut command));
+        self.prepare(&mut command)?;
+        self.inner.resignation.refuse_while_resigning()?;
+        self.inner.proposer.propose_timed(command).await
+    }
+
+    /// Gives a command the form that it has in the log, except for its time.
+    ///
+    /// # Errors
+    /// The command needs a feature level that is held, or that a member lacks.
+    pub(crate) fn prepare(&self, command: &mut v1::Command) -> Result<(), ApiError> {
+        self.read(|state| drover_state::prepare_messages(state, command));
         let level = command.kind.as_ref().map_or(0, level_of);
         if level > self.read(State::feature_level) {
             self.read(|state| levels::check_not_held(state, level))?;
@@ -212,8 +222,7 @@ impl Consensus {
             levels.check_supported(level, &self.peers(), self.inner.me.id)?;
         }
         command.feature_level = level;
-        self.inner.resignation.refuse_while_resigning()?;
-        self.inner.proposer.propose_timed(command).await
+        Ok(())
     }
 
     /// [`Self::propose`] for the leader's own decisions.

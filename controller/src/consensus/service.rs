@@ -164,7 +164,10 @@ impl RaftRpc for RaftService {
         if !stall.is_zero() {
             shared.disk.probe_wanted.notify_one();
         }
+        let space = self.0.own_disk_space().unwrap_or_default();
         Ok(Response::new(v1::AppendEntriesResponse {
+            disk_size_bytes: space.size_bytes,
+            disk_free_bytes: space.free_bytes,
             stamp: shared.freshness.stamp(Instant::now()),
             disk_hangs: shared.disk.hangs(),
             cannot_take_over: !stall.is_zero() && !shared.disk.outpaces(stall),

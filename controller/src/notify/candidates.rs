@@ -6,7 +6,7 @@ use drover_proto::v1::{NoticeItem, Problem, Severity};
 use drover_state::State;
 use drover_state::notifications::{key_of, problems_max};
 
-use crate::problems;
+use crate::problems::{self, Silences};
 
 /// A current problem, or all further problems of a kind.
 pub(super) struct Candidate<'a> {
@@ -51,15 +51,14 @@ impl<'a> Listed<'a> {
     }
 }
 
-/// The end of the problem's silence, if it has one now. The list's own value may be older than the state.
-pub(super) fn silence_of(state: &State, problem: &Problem, now_ms: u64) -> Option<u64> {
-    Some(state.silenced_until(problem, now_ms)).filter(|until_ms| *until_ms > now_ms)
-}
-
-pub(super) fn candidates<'a>(state: &State, problems: &'a [Problem], now_ms: u64) -> Vec<Candidate<'a>> {
+pub(super) fn candidates<'a>(
+    state: &State,
+    problems: &'a [Problem],
+    silences: &Silences<'_>,
+) -> Vec<Candidate<'a>> {
     let mut by_kind: BTreeMap<&str, Vec<Listed<'a>>> = BTreeMap::new();
     for problem in problems {
-        let listed = Listed(problem, silence_of(state, problem, now_ms));
+        let listed = Listed(problem, silences.until_ms(problem));
         by_kind.entry(&problem.kind).or_default().push(listed);
     }
     let kinds = by_kind.into_iter();

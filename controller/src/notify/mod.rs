@@ -1,4 +1,4 @@
-//! Tells the notification targets about problems, failovers and guest crashes.
+//! Tells the notification targets about problems, and about events such as failovers.
 //!
 //! ```text
 //!   problems, events ──> planner ── RecordNotice ──> record ──> one courier for each target ──> mail, webhook

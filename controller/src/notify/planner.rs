@@ -14,10 +14,10 @@ use drover_state::State;
 use drover_state::notifications::{BURST_MS, REPETITION_MS, key_of};
 
 use super::REMINDER_MS;
-use super::candidates::{Candidate, candidates, silence_of};
-use super::happenings::Happenings;
+use super::candidates::{Candidate, candidates};
+use super::happenings::{Happenings, INTERRUPTION};
 use crate::consensus::log_time::millis;
-use crate::problems;
+use crate::problems::{self, Silences, VM_DOWN};
 
 const HOST_DOWN: &str = "host_down";
 const MINUTE_MS: u64 = 60_000;
@@ -90,9 +90,10 @@ impl Planner {
         if record.deliveries.is_empty() {
             return Step::Wait(None);
         }
-        let candidates = candidates(state, list.problems, now_ms);
+        let silences = Silences::new(state, list.problems, now_ms);
+        let candidates = candidates(state, list.problems, &silences);
         self.update_waits(state, &candidates, now_ms);
-        self.happenings.read(state, now_ms);
+        self.happenings.read(state, &silences, now_ms);
 
         let mut draft = Draft::new(state, &candidates, now_ms);
         self.add_problems(&mut draft, &candidates);
@@ -116,10 +117,10 @@ impl Planner {
                 ..next_notice(record)
             });
         }
-        let silences = candidates
+        let silence_ends = candidates
             .iter()
             .filter_map(|candidate| candidate.silenced_until_ms);
-        Step::Wait(silences.chain(due_ms).chain(skip_ms).min())
+        Step::Wait(silence_ends.chain(due_ms).chain(skip_ms).min())
     }
 
     fn update_waits(&mut self, state: &State, candidates: &[Candidate<'_>], now_ms: u64) {
@@ -228,7 +229,7 @@ impl Planner {
                 subject: subject.to_owned(),
                 ..Problem::default()
             };
-            if !announced.muted && silence_of(state, &problem, now_ms).is_some() {
+            if !announced.muted && state.silenced_until(&problem, now_ms) > 0 {
                 draft.notice.muted.push(named(kind, subject));
             }
             let key = (problem.kind, problem.subject);
@@ -249,6 +250,15 @@ impl Planner {
         let state = draft.state;
         for happening in self.happenings.iter() {
             let (item, cause) = (&happening.item, happening.problem.caused_by.split_once(' '));
+            // An interruption that lasts is reported as the VM's problem, so it waits for that.
+            let lasting = (VM_DOWN.iter().filter(|_| item.kind == INTERRUPTION))
+                .map(|kind| (kind.name, item.subject.as_str()))
+                .filter_map(|(kind, subject)| Some((self.ready_ms(kind, subject)?, (kind, subject))))
+                .min();
+            if lasting.is_some_and(|(ready_ms, _)| ready_ms <= draft.now_ms) {
+                continue;
+            }
+            let awaited = lasting.map(|(_, problem)| problem).or(cause);
             // A guest that crashes again and again causes one message an hour.
             let key = (item.kind.as_str(), item.subject.as_str());
             let earlier = state
@@ -258,7 +268,10 @@ impl Planner {
                 .rfind(|earlier| key_of(earlier) == key);
             let again_ms = earlier.map_or(0, |earlier| earlier.announced_ms + REPETITION_MS);
             if !draft.is_late_effect(item.since_ms, cause) {
-                draft.due_at(self.due_with_cause(state, happening.read_ms, cause).max(again_ms));
+                draft.due_at(
+                    self.due_with_cause(state, happening.read_ms, awaited)
+                        .max(again_ms),
+                );
             }
             draft.notice.happened.push(item.clone());
         }

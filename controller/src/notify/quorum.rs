@@ -14,7 +14,6 @@ use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep};
 
 use super::REMINDER_MS;
-use super::candidates::silence_of;
 use super::sender::{Backoff, NotifySender, settings_of};
 use crate::consensus::Consensus;
 use crate::consensus::log_time::millis;
@@ -141,7 +140,7 @@ fn no_quorum() -> Problem {
 }
 
 fn is_muted(state: &State, now_ms: u64) -> bool {
-    state.shutdown().is_some() || silence_of(state, &no_quorum(), now_ms).is_some()
+    state.shutdown().is_some() || state.silenced_until(&no_quorum(), now_ms) > 0
 }
 
 /// The names of the targets that get a message now. Every severity filter lets a critical problem pass.

@@ -2,6 +2,7 @@
 
 use drover_proto::v1::{AvailabilityWarning, MaintenanceRun, ShutdownPhase};
 use drover_state::State;
+use drover_storage::DiskSpace;
 use drover_views::lost_link_name;
 
 use super::finding::{Finding, Origin, Sources, host_subject, listed, reference};
@@ -16,6 +17,9 @@ const DAY_S: u64 = 86_400;
 /// Remaining days at which a certificate is a problem, and at which that is critical. Renewals begin earlier.
 const CERTIFICATE_DAYS_MIN: u64 = 60;
 const CERTIFICATE_DAYS_CRITICAL: u64 = 7;
+/// A controller's disk is nearly full below both this percentage and this free space in MiB. The second pair is critical.
+const DISK_FREE_MIN: (u64, u64) = (10, 4_096);
+const DISK_FREE_CRITICAL: (u64, u64) = (3, 1_024);
 
 /// The titles of the kinds that are named after an `AvailabilityWarning`. Lost links and unreachable hosts are listed singly.
 const WARNINGS: &[(ProblemKind, &str)] = &[
@@ -161,6 +165,7 @@ fn of_controllers(state: &State, sources: &Sources) -> Vec<Finding> {
             let detail = too_old("its program").message;
             found.push(Finding::new(&kinds::RELEASE_TOO_OLD, &subject, title).detail(detail));
         }
+        found.extend((controller.disk_space).and_then(|space| of_disk(name, &subject, space)));
         let skew_ms = controller.clock_skew_ms;
         if skew_ms.unsigned_abs() > SKEW_MS_MAX {
             let title = format!("The clock of controller {name} is wrong");
@@ -177,6 +182,21 @@ fn of_controllers(state: &State, sources: &Sources) -> Vec<Finding> {
         }
     }
     found
+}
+
+fn of_disk(controller: &str, subject: &str, space: DiskSpace) -> Option<Finding> {
+    let is_below =
+        |(percent, mib): (u64, u64)| space.free_bytes < (space.size_bytes / 100 * percent).min(mib << 20);
+    is_below(DISK_FREE_MIN).then(|| {
+        let title = format!("The disk of controller {controller} is nearly full");
+        let detail = format!(
+            "{} of {} MiB are free; the controller exits when it cannot write its log",
+            space.free_bytes >> 20,
+            space.size_bytes >> 20
+        );
+        let finding = Finding::new(&kinds::CONTROLLER_DISK_NEARLY_FULL, subject, title);
+        finding.detail(detail).critical_if(is_below(DISK_FREE_CRITICAL))
+    })
 }
 
 fn of_witnesses(sources: &Sources) -> Vec<Finding> {

@@ -3,6 +3,7 @@
 use drover_proto::text::Text;
 use drover_proto::v1::{Availability, CephStatus, ConnectionTable, PoolStatus, Reason, Severity, Vm};
 use drover_state::{State, uuid_of};
+use drover_storage::DiskSpace;
 
 use super::kinds::ProblemKind;
 
@@ -43,6 +44,8 @@ pub(crate) struct Controller {
     /// Unix seconds. 0: unknown.
     pub(crate) certificate_until_s: u64,
     pub(crate) clock_skew_ms: i64,
+    /// The space on the disk with its log, if it has reported that.
+    pub(crate) disk_space: Option<DiskSpace>,
     /// Whether it is older than the previous release.
     pub(crate) is_too_old: bool,
 }
@@ -59,6 +62,9 @@ pub(super) enum Origin {
     /// Another problem, as in `Problem.caused_by`.
     Problem(String),
 }
+
+/// A problem's kind and subject.
+pub(super) type Key = (&'static str, String);
 
 /// A problem before its start time and its cause are settled.
 #[derive(Clone, Debug, PartialEq)]

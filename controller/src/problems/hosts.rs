@@ -1,6 +1,6 @@
 //! Problems of hosts, their BMCs and their failure domains.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use drover_proto::Code;
 use drover_proto::v1::{Bmc, DrainPhase, Host, HostSpec};
@@ -16,9 +16,14 @@ use crate::releases::{check_agent, check_vmm};
 /// Use of a connection table above which it is nearly full, in percent. A full one drops new connections.
 const CONNECTIONS_PERCENT_MAX: u64 = 80;
 
-/// `uses_firewall`: whether a firewall policy filters any VM.
-pub(super) fn find(state: &State, causes: &Causes<'_>, uses_firewall: bool) -> Vec<Finding> {
-    let (mut found, domains) = lost_domains(state, causes);
+/// `uses_firewall`: whether a firewall policy filters any VM. `hidden` gets the subjects of lost domains that are not listed.
+pub(super) fn find(
+    state: &State,
+    causes: &Causes<'_>,
+    uses_firewall: bool,
+    hidden: &mut BTreeSet<String>,
+) -> Vec<Finding> {
+    let (mut found, domains) = lost_domains(state, causes, hidden);
     for (name, loss) in &causes.losses {
         let origin = match (loss.planned_ms, domains.get(name)) {
             (Some(_), _) => Origin::Planned,
@@ -78,7 +83,11 @@ fn of_loss(state: &State, loss: &Loss<'_>) -> Finding {
 
 /// The failure domains that have lost all their hosts, at least two of them unplanned, and the domain of each such host. A lost
 /// zone stands for its rooms and racks.
-fn lost_domains<'a>(state: &'a State, causes: &Causes<'a>) -> (Vec<Finding>, BTreeMap<&'a str, String>) {
+fn lost_domains<'a>(
+    state: &'a State,
+    causes: &Causes<'a>,
+    hidden: &mut BTreeSet<String>,
+) -> (Vec<Finding>, BTreeMap<&'a str, String>) {
     let (mut found, mut domains) = (Vec::new(), BTreeMap::new());
     if causes.losses.len() < 2 {
         return (found, domains);
@@ -100,13 +109,12 @@ fn lost_domains<'a>(state: &'a State, causes: &Causes<'a>) -> (Vec<Finding>, BTr
                 causes.losses.get(name_of(host)).is_some_and(is_unplanned)
                     && !domains.contains_key(name_of(host))
             });
+            let subject = format!("{key}/{value}");
             if hosts.len() < 2 {
+                hidden.insert(subject);
                 continue;
             }
-            let (subject, title) = (
-                format!("{key}/{value}"),
-                format!("All hosts of {key} {value} are lost"),
-            );
+            let title = format!("All hosts of {key} {value} are lost");
             let names: Vec<String> = hosts.iter().map(|host| name_of(host).to_owned()).collect();
             let since_ms = hosts.iter().map(|host| host.changed_ms).min().unwrap_or(0);
             found.push(

@@ -11,7 +11,7 @@ use drover_proto::v1::Severity;
 pub struct ProblemKind {
     /// The value of `Problem.kind`.
     pub name: &'static str,
-    /// The usual severity. A pool or a certificate becomes critical near its end.
+    /// The usual severity. A pool, a disk or a certificate becomes critical near its end.
     pub severity: Severity,
     /// How long a problem must last before it is sent.
     pub delay: Duration,
@@ -106,6 +106,8 @@ kinds! {
         "hosts are unreachable", "repair the host's agent or network";
     CONTROLLER_UNREACHABLE = "controller_unreachable", Warning, 60, Some("DroverControllerMissing"), "drovercontrollermissing",
         "controllers are unreachable", "see `journalctl -u drover-controller` there, or replace it with `ctl controller replace`";
+    CONTROLLER_DISK_NEARLY_FULL = "controller_disk_nearly_full", Warning, 60, Some("DroverControllerDiskNearlyFull"), "drovercontrollerdisknearlyfull",
+        "controllers have nearly full disks", "free space on the disk with /var/lib/drover/controller";
     WITNESS_MISSING = "witness_missing", Warning, 60, Some("DroverWitnessMissing"), "droverwitnessmissing",
         "witnesses do not answer", "start its machine, and check that the firewalls allow its port";
     CLOCK_SKEW = "clock_skew", Warning, 60, Some("DroverClockSkew"), "droverclockskew",

@@ -1,6 +1,6 @@
 //! The list of problems at one moment.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use drover_proto::text::Text;
 use drover_proto::v1::Problem;
@@ -17,6 +17,8 @@ pub struct ProblemList {
     /// The kinds and subjects whose sources have not reported, or whose problems may be left out.
     pub(super) unknown_kinds: BTreeSet<&'static str>,
     pub(super) unknown_subjects: BTreeSet<String>,
+    /// By kind, the subjects whose problem a listed one has superseded.
+    pub(super) superseded: BTreeMap<&'static str, BTreeSet<String>>,
 }
 
 /// What is needed to show the problem of a VM to its team.
@@ -31,8 +33,10 @@ pub(crate) struct VmProblem {
 }
 
 impl ProblemList {
-    /// False while a new leader cannot know yet whether this problem exists, so that its absence does not mean its end.
+    /// Whether the absence of this problem means its end. It does not while a new leader lacks the reports, or while another
+    /// problem has superseded it.
     pub fn is_known(&self, kind: &str, subject: &str) -> bool {
-        !self.unknown_kinds.contains(kind) && !self.unknown_subjects.contains(subject)
+        let is_superseded = (self.superseded.get(kind)).is_some_and(|subjects| subjects.contains(subject));
+        !is_superseded && !self.unknown_kinds.contains(kind) && !self.unknown_subjects.contains(subject)
     }
 }

@@ -10,6 +10,8 @@
 //! | `finding` | the input and the output of a topic |
 //! | `cluster`, `hosts`, `vms`, `pools`, `ceph`, `backups` | the topics; pure |
 //! | `causes` | which loss or maintenance explains a problem |
+//! | `successions` | which problem continues the harm of another |
+//! | `silences` | which silence covers a problem |
 //! | `tracker` | combines the topics, remembers start times, and limits the work |
 //! | `list` | the result |
 //! | `board` | the published list, which `api/cluster/problem_task.rs` renews |
@@ -24,6 +26,8 @@ mod hosts;
 mod kinds;
 mod list;
 pub(crate) mod pools;
+mod silences;
+mod successions;
 #[cfg(test)]
 mod tests;
 mod tracker;
@@ -33,4 +37,6 @@ pub use self::board::ProblemBoard;
 pub(crate) use self::finding::{Controller, Sources};
 pub use self::kinds::{KINDS, ProblemKind, kind};
 pub use self::list::ProblemList;
+pub(crate) use self::silences::Silences;
+pub(crate) use self::successions::VM_DOWN;
 pub(crate) use self::tracker::Tracker;

@@ -37,7 +37,8 @@ impl PoolSpace {
     }
 }
 
-/// The problems, and the subjects of the pools that only lost hosts have, and that they never reported to this controller.
+/// The problems, and the subjects of the pools whose space is unknown: no host can use them, or only lost hosts have them, and
+/// never reported them to this controller.
 pub(super) fn find(
     state: &State,
     sources: &Sources,
@@ -49,15 +50,19 @@ pub(super) fn find(
             reports.entry(&pool.name).or_default().push((host.as_str(), pool));
         }
     }
-    let mut found = Vec::new();
+    let (mut found, mut unknown) = (Vec::new(), BTreeSet::new());
     for (pool, reports) in &reports {
+        if reports.iter().all(|(_, status)| !status.problem.is_empty()) {
+            unknown.insert(subject(pool));
+        }
         found.extend(nearly_full(pool, reports, causes));
         found.extend(unusable(state, pool, reports));
     }
     let specs = causes.losses.values().filter_map(|loss| loss.host.spec.as_ref());
     let pools = specs.flat_map(|spec| spec.pools.iter().chain(&spec.configured_pools));
     let unreported = pools.filter(|pool| !reports.contains_key(pool.as_str()));
-    (found, unreported.map(|pool| subject(pool)).collect())
+    unknown.extend(unreported.map(|pool| subject(pool)));
+    (found, unknown)
 }
 
 fn subject(pool: &str) -> String {

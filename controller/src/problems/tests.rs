@@ -1,5 +1,7 @@
 //! Tests of the list, with states that real commands have made.
 
+mod successions;
+
 use std::sync::Arc;
 use std::time::Instant;
 
@@ -12,6 +14,7 @@ use drover_proto::v1::{
 };
 use drover_state::limits::{CRASH_LOOP_RESTARTS, HEALTHY_MS};
 use drover_state::{State, rows_visited};
+use drover_storage::DiskSpace;
 
 use super::finding::{Controller, Sources};
 use super::list::ProblemList;
@@ -66,6 +69,24 @@ impl Leader {
             vm: vm.into(),
             host: host.into(),
             expected_epoch: 0,
+        }));
+    }
+
+    fn report_running(&mut self, vm: &str, host: &str, epoch: u64) {
+        self.apply(Kind::ReportVm(ReportVmRequest {
+            host: host.into(),
+            vm: vm.into(),
+            epoch,
+            state: VmState::Running.into(),
+            ..ReportVmRequest::default()
+        }));
+    }
+
+    fn label(&mut self, host: &str, label: &str) {
+        self.apply(Kind::SetHostLabels(SetHostLabelsRequest {
+            name: host.into(),
+            set: vec![label.into()],
+            ..SetHostLabelsRequest::default()
         }));
     }
 
@@ -311,11 +332,7 @@ fn a_problem_that_outlasts_its_maintenance_begins_anew() {
 fn a_lost_rack_explains_its_hosts() {
     let mut leader = Leader::new();
     for (host, rack) in [("host1", "rack=a"), ("host2", "rack=a"), ("host3", "rack=b")] {
-        leader.apply(Kind::SetHostLabels(SetHostLabelsRequest {
-            name: host.into(),
-            set: vec![rack.into()],
-            ..SetHostLabelsRequest::default()
-        }));
+        leader.label(host, rack);
     }
     leader.lose("host1");
     leader.lose("host3");
@@ -369,13 +386,7 @@ fn a_vm_that_keeps_failing_stays_listed_until_a_run_has_lasted() {
     leader.start("web", "host1");
     let mut since_ms = 0;
     for epoch in 1..=u64::from(CRASH_LOOP_RESTARTS) {
-        leader.apply(Kind::ReportVm(ReportVmRequest {
-            host: "host1".into(),
-            vm: "web".into(),
-            epoch,
-            state: VmState::Running.into(),
-            ..ReportVmRequest::default()
-        }));
+        leader.report_running("web", "host1", epoch);
         assert_eq!(leader.list().problems, []);
         leader.apply(Kind::ReportVm(ReportVmRequest {
             host: "host1".into(),
@@ -401,6 +412,7 @@ fn a_vm_that_keeps_failing_stays_listed_until_a_run_has_lasted() {
         }));
     }
     assert_eq!(leader.problem("vm_failed", "vm/web").since_ms, since_ms);
+    leader.report_running("web", "host1", u64::from(CRASH_LOOP_RESTARTS) + 1);
     leader.sources.now_ms += HEALTHY_MS;
     assert_eq!(leader.list().problems, []);
 }
@@ -413,6 +425,47 @@ fn a_connection_table_is_listed_above_80_percent() {
         .map(|(host, entries, entries_max)| (host.to_owned(), ConnectionTable { entries, entries_max }))
         .into();
     assert_eq!(leader.unplanned(), ["connection_table_nearly_full host/host2"]);
+}
+
+#[test]
+fn a_controllers_disk_is_listed_if_both_its_share_and_its_amount_of_free_space_are_low() {
+    for (size_mib, free_mib, expected) in [
+        (1_000_u64, 101_u64, None),
+        (1_000, 99, Some(Severity::Warning)),
+        (1_000, 29, Some(Severity::Critical)),
+        (1_000_000, 4_096, None),
+        (1_000_000, 4_095, Some(Severity::Warning)),
+        (1_000_000, 1_023, Some(Severity::Critical)),
+    ] {
+        let mut leader = Leader::new();
+        leader.sources.controllers.push(Controller {
+            name: "c2".into(),
+            disk_space: Some(DiskSpace {
+                size_bytes: size_mib << 20,
+                free_bytes: free_mib << 20,
+            }),
+            ..Controller::default()
+        });
+        let severity = leader.list().problems.first().map(Problem::severity);
+        assert_eq!(severity, expected, "{free_mib} of {size_mib} MiB");
+    }
+}
+
+#[test]
+fn the_silence_of_a_rack_covers_the_vms_of_its_hosts() {
+    let mut leader = Leader::new();
+    leader.start("web", "host1");
+    for host in ["host1", "host2"] {
+        leader.label(host, "rack=a");
+        leader.lose(host);
+    }
+    leader.apply(Kind::SetSilence(v1::SetSilenceRequest {
+        subject: "rack/a".into(),
+        duration_ms: 60_000,
+        ..v1::SetSilenceRequest::default()
+    }));
+    let until_ms = leader.sources.now_ms + 60_000;
+    assert_eq!(leader.problem("vm_unknown", "vm/web").silenced_until_ms, until_ms);
 }
 
 #[test]

@@ -15,9 +15,11 @@ use drover_state::State;
 use drover_state::limits::HOSTS_MAX;
 
 use super::causes::Causes;
-use super::finding::{Finding, Origin, Sources};
+use super::finding::{Finding, Key, Origin, Sources};
 use super::kinds::{self, KINDS, ProblemKind};
 use super::list::{ProblemList, VmProblem};
+use super::silences::Silences;
+use super::successions::{self, Open};
 use super::{backups, ceph, cluster, hosts, pools, vms};
 
 /// Maximum number of listed problems of one kind. It lets every host be listed.
@@ -38,6 +40,8 @@ pub(super) const WARM_UP: Duration = Duration::from_secs(30);
 /// The kinds that depend on reports and probes, which a new leader lacks.
 const REPORTED_KINDS: &[ProblemKind] = &[
     kinds::CONTROLLER_UNREACHABLE,
+    kinds::CONTROLLER_DISK_NEARLY_FULL,
+    kinds::RELEASE_TOO_OLD,
     kinds::CLOCK_SKEW,
     kinds::CERTIFICATE_ENDS,
     kinds::FEATURE_LEVEL_HELD,
@@ -56,9 +60,6 @@ const REPORTED_KINDS: &[ProblemKind] = &[
 /// The kinds that are not searched for during a cluster shutdown or a recovery.
 const SUSPENDED_KINDS: &[ProblemKind] = &[kinds::NO_FAILOVER_HOST, kinds::NO_SPARE_CAPACITY];
 
-/// The kind's name and the subject.
-type Key = (&'static str, String);
-
 /// A controller's memory of problems, for one term as the leader or for the time between two.
 #[derive(Debug, Default)]
 pub(crate) struct Tracker {
@@ -74,6 +75,7 @@ struct Pass {
     pause: Duration,
     /// The start time of each problem, and whether it is planned.
     seen: BTreeMap<Key, (u64, bool)>,
+    open: Open,
     list: Arc<ProblemList>,
 }
 
@@ -123,7 +125,10 @@ impl Tracker {
     /// Makes a new list.
     pub(crate) fn pass(&mut self, state: &State, sources: &Sources, now: Instant) -> Arc<ProblemList> {
         let previous = (self.last_pass.take()).filter(|pass| now < pass.made + PASS_AGE_MAX);
-        let (previous_ms, seen) = previous.map(|pass| (pass.made_ms, pass.seen)).unwrap_or_default();
+        let has_memory = previous.is_some();
+        let (previous_ms, seen, mut open) = previous
+            .map(|pass| (pass.made_ms, pass.seen, pass.open))
+            .unwrap_or_default();
         self.scan
             .take_if(|scan| scan.applied != sources.applied && now >= scan.pause_ends);
         let scan = &*self
@@ -131,9 +136,14 @@ impl Tracker {
             .get_or_insert_with(|| Scan::new(state, sources.applied, now));
 
         let causes = Causes::new(state);
-        let (mut found, unknown_subjects) = pools::find(state, sources, &causes);
+        let (mut found, mut unknown_subjects) = pools::find(state, sources, &causes);
         found.extend(cluster::find(state, sources));
-        found.extend(hosts::find(state, &causes, scan.uses_firewall));
+        found.extend(hosts::find(
+            state,
+            &causes,
+            scan.uses_firewall,
+            &mut unknown_subjects,
+        ));
         found.extend(hosts::full_connection_tables(sources));
         found.extend(vms::find(state, previous_ms, sources.now_ms));
         found.extend(ceph::find(&sources.ceph));
@@ -142,20 +152,34 @@ impl Tracker {
 
         let mut unknown_kinds: BTreeSet<&'static str> =
             ceph::unknown_kinds(&sources.ceph).map(|kind| kind.name).collect();
-        if now < *self.first_pass.get_or_insert(now) + WARM_UP {
+        let is_warming_up = now < *self.first_pass.get_or_insert(now) + WARM_UP;
+        if is_warming_up {
             unknown_kinds.extend(REPORTED_KINDS.iter().map(|kind| kind.name));
         }
         if scan.is_suspended {
             unknown_kinds.extend(SUSPENDED_KINDS.iter().map(|kind| kind.name));
         }
 
+        if is_warming_up || !has_memory {
+            successions::add_announced(state, &mut open);
+        }
+        let mut found = merged(found);
+        let open = successions::follow(state, open, &mut found);
         let (mut problems, mut now_seen) = (Vec::new(), BTreeMap::new());
-        for (key, finding) in merged(found) {
+        for (key, finding) in found {
             let problem = settled(state, &causes, &finding, seen.get(&key).copied(), sources.now_ms);
             now_seen.insert(key, (problem.since_ms, problem.planned));
             problems.push((problem, finding));
         }
         let mut list = bounded(problems, unknown_kinds, unknown_subjects);
+        for (kind, subject) in open.keys().filter(|key| !now_seen.contains_key(*key)) {
+            let subjects = list.superseded.entry(*kind).or_default();
+            subjects.insert(subject.clone());
+            // A problem without an item of its own may be part of the item for all further subjects.
+            if state.announced(kind, subject).is_none() {
+                subjects.insert(String::new());
+            }
+        }
         add_silences(state, &mut list.problems, sources.now_ms);
         let list = Arc::new(list);
         self.last_pass = Some(Pass {
@@ -163,6 +187,7 @@ impl Tracker {
             made_ms: sources.now_ms,
             pause: pause_after(state.host_count() + now_seen.len()).min(PASS_PAUSE_MAX),
             seen: now_seen,
+            open,
             list: list.clone(),
         });
         list
@@ -256,21 +281,13 @@ fn bounded(
     list
 }
 
-/// The state considers a problem's own cause. The second round adds that cause's cause, such as the rack of a VM's host.
 fn add_silences(state: &State, problems: &mut [Problem], now_ms: u64) {
-    let mut silenced: BTreeMap<String, u64> = BTreeMap::new();
-    for problem in problems.iter_mut() {
-        problem.silenced_until_ms = state.silenced_until(problem, now_ms);
-        if problem.silenced_until_ms > 0 {
-            silenced.insert(
-                format!("{} {}", problem.kind, problem.subject),
-                problem.silenced_until_ms,
-            );
-        }
-    }
-    for problem in problems {
-        if let Some(until_ms) = silenced.get(&problem.caused_by) {
-            problem.silenced_until_ms = problem.silenced_until_ms.max(*until_ms);
-        }
+    let silences = Silences::new(state, problems, now_ms);
+    let ends: Vec<_> = problems
+        .iter()
+        .map(|problem| silences.until_ms(problem))
+        .collect();
+    for (problem, until_ms) in problems.iter_mut().zip(ends) {
+        problem.silenced_until_ms = until_ms.unwrap_or(0);
     }
 }

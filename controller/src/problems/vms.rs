@@ -60,6 +60,20 @@ pub(super) fn find(state: &State, previous_ms: u64, now_ms: u64) -> Vec<Finding>
     found
 }
 
+/// The problem of a VM that was down, and is on its way to a new run. Without that history, a start in progress is no problem.
+pub(super) fn still_down(state: &State, subject: &str) -> Option<Finding> {
+    let vm = state.vm(subject.strip_prefix("vm/")?)?;
+    (vm.desired_running && !vm.deleting && vm.state() != VmState::Running).then(|| {
+        let finding = Finding::of_vm(&kinds::VM_WAITS, vm, "does not run yet")
+            .reason(vm.reason.as_ref())
+            .remedy("see `ctl vm show` for what it waits for");
+        match state.shutdown() {
+            Some(_) => finding.origin(Origin::Planned),
+            None => finding.on_host(host_of(vm)),
+        }
+    })
+}
+
 /// Whether the VM was restarted repeatedly, and its current run is too young to show that the failures have ended.
 fn is_between_failures(vm: &Vm, now_ms: u64) -> bool {
     vm.restarts >= CRASH_LOOP_RESTARTS

@@ -13,7 +13,7 @@ use drover_proto::v1::{
 };
 use drover_proto::{ApiError, Code, rpc};
 use drover_state::Revised;
-use drover_views::requests::{NewJoinToken, NewToken, NewUser, UserChange};
+use drover_views::requests::{NewJoinToken, NewToken, NewUser, PasswordChange, UserChange};
 use drover_views::{AuditView, CreatedJoinTokenView, CreatedTokenView, TokenView, UserView, WhoAmIView};
 use serde::Deserialize;
 use tokio::time::{sleep, timeout};
@@ -36,6 +36,7 @@ const LOOK_INTERVAL: Duration = Duration::from_millis(10);
 pub(super) fn routes() -> OpenApiRouter<Rest> {
     OpenApiRouter::new()
         .routes(routes!(log_in, get_session, log_out))
+        .routes(routes!(change_password))
         .routes(routes!(list_users, create_user))
         .routes(routes!(get_user, change_user, delete_user))
         .routes(routes!(list_tokens, create_token))
@@ -147,6 +148,15 @@ async fn log_out(call: Call, _: Input<Nothing>) -> Result<impl IntoResponse, Res
     };
     let revoked = message(call.api.revoke_token(call.with(request))).await?;
     Ok(([(SET_COOKIE, cookie("", 0))], Json(TokenView::from(revoked))))
+}
+
+/// Change the caller's own password
+///
+/// The caller's other sessions end, and its tokens stay valid. A wrong current password counts as a failed log-in.
+#[utoipa::path(post, path = "/session/password", request_body = PasswordChange, responses((status = 200, body = UserView)))]
+async fn change_password(call: Call, Input(change): Input<PasswordChange>) -> Answer<UserView> {
+    let request = call.change::<rpc::ChangePassword>(change.into());
+    answer(call.api.change_password(request)).await
 }
 
 list_query! { UserQuery of "users" {} }

@@ -53,13 +53,17 @@ struct ConsoleQuery {
     #[serde(default, deserialize_with = "number")]
     #[param(value_type = Option<u64>)]
     offset: Option<u64>,
+    /// Run epoch to which `offset` belongs. If the VM has restarted since, the output begins at 0.
+    #[serde(default, deserialize_with = "number")]
+    #[param(value_type = Option<u64>)]
+    epoch: Option<u64>,
 }
 
 /// Open the serial console of a VM
 ///
-/// The connection becomes a WebSocket. Binary frames carry output and input. A text frame `{"offset": N}` gives the
-/// offset of the next output byte; it is sent at the beginning, after a gap, and after a restart of the VM. To resume
-/// after an interruption, connect with the `offset` that you have reached.
+/// The connection becomes a WebSocket. Binary frames carry output and input. A text frame `{"offset": N, "epoch": E}`
+/// gives the offset of the next output byte; it is sent at the beginning, after a gap, and with the offset 0 after a restart
+/// of the VM. To resume after an interruption, connect with the `offset` that you have reached and the last `epoch`.
 #[utoipa::path(get, path = "/vms/{vm}/console", params(ConsoleQuery), responses((status = 101, description = "The connection was upgraded to a WebSocket")))]
 async fn open_console(
     call: Call,
@@ -71,7 +75,7 @@ async fn open_console(
         call: call.clone(),
         vm,
         offset: query.offset.unwrap_or_default(),
-        epoch: None,
+        epoch: query.epoch,
         is_announced: false,
     };
     // Report permanent errors before the WebSocket upgrade, while clients can still get an HTTP error response.
@@ -161,19 +165,23 @@ impl Console {
             && before != answer.epoch
             && !self.is_same_guest(before, answer.epoch).await?
         {
-            (self.offset, self.is_announced) = (0, false);
-            return Ok(());
+            return self.announce(0, answer.epoch, client).await;
         }
         if !self.is_announced || answer.offset != self.offset {
-            let offset = format!(r#"{{"offset": {}}}"#, answer.offset);
-            client.send(Message::Text(offset.into())).await?;
-            self.is_announced = true;
+            self.announce(answer.offset, answer.epoch, client).await?;
         }
         self.offset = answer.next_offset;
         if answer.data.is_empty() {
             return Ok(());
         }
         client.send(Message::Binary(answer.data.into())).await
+    }
+
+    /// Continues at `offset`, and tells the client.
+    async fn announce(&mut self, offset: u64, epoch: u64, client: &Client) -> Result<(), End> {
+        (self.offset, self.is_announced) = (offset, true);
+        let frame = format!(r#"{{"offset": {offset}, "epoch": {epoch}}}"#);
+        client.send(Message::Text(frame.into())).await
     }
 
     async fn is_same_guest(&self, before: u64, now: u64) -> Result<bool, End> {

@@ -6,7 +6,7 @@ use axum::Json;
 use axum::http::header::{RETRY_AFTER, WWW_AUTHENTICATE};
 use axum::http::{HeaderValue, StatusCode};
 use axum::response::{IntoResponse, Response};
-use drover_proto::codes::CODE_KEY;
+use drover_proto::codes::{CODE_KEY, shown_field, shown_message};
 use drover_proto::{ApiError, Code};
 use serde::Serialize;
 use tonic::{Code as Grpc, Status};
@@ -15,7 +15,20 @@ use utoipa::ToSchema;
 use crate::request_id;
 
 /// Prefixes of gRPC field paths that are stripped from errors, because REST bodies have these fields at the top level.
-const MESSAGES: [&str; 6] = ["spec.", "volume.", "network.", "user.", "token.", "forward."];
+const MESSAGES: [&str; 12] = [
+    "disk.",
+    "forward.",
+    "network.",
+    "nic.",
+    "options.",
+    "policy.",
+    "settings.",
+    "spec.",
+    "store.",
+    "token.",
+    "user.",
+    "volume.",
+];
 
 /// The body of an error response.
 #[derive(Debug, Serialize, ToSchema)]
@@ -66,20 +79,28 @@ impl RestError {
 
     /// Creates an `invalid_argument` error for a malformed body, query or path.
     pub(super) fn invalid(field: &str, message: impl Into<String>) -> Self {
-        ApiError::new(Code::InvalidArgument, message).field(field).into()
+        let code = Code::InvalidArgument;
+        Self {
+            field: field.to_owned(),
+            ..Self::http(code.http(), code.as_str(), message)
+        }
     }
 
     /// Reports the field `to` instead of `from`, for a value that requests can give in two fields.
     pub(super) fn rename_field(mut self, from: &str, to: &str) -> Self {
         if self.field == from {
             to.clone_into(&mut self.field);
+            // A name of one word may also be an ordinary word of the message.
+            if from.contains('_') {
+                self.message = self.message.replace(from, to);
+            }
         }
         self
     }
 
     /// Splits the error into HTTP status and message, for responses that are not JSON.
     pub(super) fn into_parts(self) -> (StatusCode, String) {
-        (self.status, self.message)
+        (self.status, shown_message(&self.message))
     }
 }
 
@@ -92,10 +113,18 @@ impl From<ApiError> for RestError {
             retry_after_s,
             details: _,
         } = fault;
-        let inside = MESSAGES.iter().find_map(|name| field.strip_prefix(name));
-        if let Some(inside) = inside.map(str::to_owned) {
-            message = message.replace(&field, &inside);
-            field = inside;
+        if let Some(prefix) = MESSAGES.into_iter().find(|prefix| field.starts_with(*prefix)) {
+            // The message may name further fields. Users' values are in quotes, so they do not begin a word.
+            let words: Vec<&str> = message
+                .split(' ')
+                .map(|word| {
+                    word.strip_prefix(prefix)
+                        .filter(|name| !name.is_empty())
+                        .unwrap_or(word)
+                })
+                .collect();
+            message = words.join(" ");
+            field = field.split_off(prefix.len());
         }
         Self {
             status: code.http(),
@@ -131,8 +160,8 @@ impl IntoResponse for RestError {
         }
         let error = RefusalReason {
             code: self.code.into(),
-            message: self.message,
-            field: self.field,
+            message: shown_message(&self.message),
+            field: shown_field(&self.field),
             request_id: request_id::current().as_deref().unwrap_or_default().to_owned(),
         };
         let mut response = (self.status, Json(Refusal { error })).into_response();
@@ -163,6 +192,25 @@ mod tests {
         let refused = RestError::from(fault.field("spec.vcpus"));
         assert_eq!(refused.field, "vcpus");
         assert_eq!(refused.message, "vcpus must be between 1 and 128, got 200");
+    }
+
+    #[test]
+    fn every_field_of_a_message_loses_its_prefix_but_values_stay() {
+        let message = "policy.enforce needs policy.failures_to_tolerate, got \"policy.enforce\"";
+        let refused = RestError::from(ApiError::new(Code::InvalidArgument, message).field("policy.enforce"));
+        assert_eq!(refused.field, "enforce");
+        assert_eq!(
+            refused.message,
+            "enforce needs failures_to_tolerate, got \"policy.enforce\""
+        );
+    }
+
+    #[test]
+    fn path_in_a_json_body_keeps_its_prefix() {
+        assert_eq!(
+            RestError::invalid("options.parallel", "").field,
+            "options.parallel"
+        );
     }
 
     #[test]

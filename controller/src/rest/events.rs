@@ -31,8 +31,8 @@ const COMMENT_INTERVAL: Duration = Duration::from_secs(15);
 const WAIT_MS: u32 = 25_000;
 /// Maximum number of events per read.
 const BATCH: u32 = 500;
-/// Maximum number of recent events to search for those that the caller may see.
-const LOOK_BACK_MAX: u32 = 5_000;
+/// Maximum number of events per read in a search for the latest ones.
+const SEARCH_BATCH: u32 = 5_000;
 
 pub(super) fn routes() -> OpenApiRouter<Rest> {
     OpenApiRouter::new().routes(routes!(list_events))
@@ -47,6 +47,8 @@ struct EventQuery {
     #[serde(default, deserialize_with = "number")]
     #[param(value_type = Option<u64>)]
     after: Option<u64>,
+    /// List only events of this object, such as `vm/web`.
+    subject: Option<String>,
     /// Maximum number of events in a page, 1 to 1000. Default: 100.
     #[serde(default, deserialize_with = "number")]
     #[param(value_type = Option<u32>, minimum = 1, maximum = 1000)]
@@ -71,12 +73,13 @@ async fn list_events(
     headers: HeaderMap,
     Params(query): Params<EventQuery>,
 ) -> Result<Response, RestError> {
+    let subject = query.subject.clone().unwrap_or_default();
     let accepted = headers.get(ACCEPT).and_then(|value| value.to_str().ok());
     if accepted.is_some_and(|accepted| accepted.contains("text/event-stream")) {
         let last = last_event_id(&headers)?.or(query.after);
-        return Ok(server_sent(call, last).await?.into_response());
+        return Ok(server_sent(call, subject, last).await?.into_response());
     }
-    Ok(Json(page(&call, &query).await?).into_response())
+    Ok(Json(page(&call, &subject, &query).await?).into_response())
 }
 
 fn last_event_id(headers: &HeaderMap) -> Result<Option<u64>, RestError> {
@@ -90,7 +93,7 @@ fn last_event_id(headers: &HeaderMap) -> Result<Option<u64>, RestError> {
     })
 }
 
-async fn page(call: &Call, query: &EventQuery) -> Result<Page<EventView>, RestError> {
+async fn page(call: &Call, subject: &str, query: &EventQuery) -> Result<Page<EventView>, RestError> {
     let part = Part {
         list: "events",
         limit: query.limit,
@@ -103,11 +106,13 @@ async fn page(call: &Call, query: &EventQuery) -> Result<Page<EventView>, RestEr
     };
     let Some(after) = after else {
         return Ok(Page {
-            items: newest(call, limit).await?,
+            items: newest(call, subject, limit).await?,
             next_page: None,
         });
     };
-    let mut events = events(call, after, part.limit_with_next()?).await?.events;
+    let mut events = events(call, subject, after, part.limit_with_next()?)
+        .await?
+        .events;
     let has_more = events.len() > limit;
     events.truncate(limit);
     let last = events.last().filter(|_| has_more);
@@ -117,14 +122,21 @@ async fn page(call: &Call, query: &EventQuery) -> Result<Page<EventView>, RestEr
     })
 }
 
-/// The latest `limit` events, oldest first. Searches further back if the caller may see too few of the recent events.
-async fn newest(call: &Call, limit: usize) -> Result<Vec<EventView>, RestError> {
-    let last = events(call, u64::MAX, 1).await?.last_seq;
+/// The latest `limit` events, oldest first. Searches further back if too few of the recent events match, or are visible.
+async fn newest(call: &Call, subject: &str, limit: usize) -> Result<Vec<EventView>, RestError> {
+    let last = events(call, subject, u64::MAX, 1).await?.last_seq;
     let mut length = limit as u64;
     loop {
         let after = last.saturating_sub(length);
-        let found = events(call, after, LOOK_BACK_MAX).await?;
-        let is_all = after < found.first_seq || length >= u64::from(LOOK_BACK_MAX);
+        let mut found = events(call, subject, after, SEARCH_BATCH).await?;
+        let is_full = found.events.len() == SEARCH_BATCH as usize;
+        // Two reads cover all events that the cluster keeps.
+        if let Some(seq) = found.events.last().map(|event| event.seq).filter(|_| is_full) {
+            found
+                .events
+                .extend(events(call, subject, seq, SEARCH_BATCH).await?.events);
+        }
+        let is_all = after < found.first_seq || after == 0;
         if found.events.len() >= limit || is_all {
             let from = found.events.len().saturating_sub(limit);
             return Ok(found.events.into_iter().skip(from).map(EventView::from).collect());
@@ -133,21 +145,29 @@ async fn newest(call: &Call, limit: usize) -> Result<Vec<EventView>, RestError> 
     }
 }
 
-async fn events(call: &Call, after_seq: u64, limit: u32) -> Result<ListEventsResponse, Status> {
+async fn events(
+    call: &Call,
+    subject: &str,
+    after_seq: u64,
+    limit: u32,
+) -> Result<ListEventsResponse, Status> {
     let request = ListEventsRequest {
         after_seq,
         wait_ms: 0,
         limit,
+        subject: subject.to_owned(),
     };
     Ok(call.api.list_events(call.with(request)).await?.into_inner())
 }
 
-/// Returns the start sequence number (`last`, or the newest) and a stream of later events. The inner error reports a gap.
+/// Returns the start sequence number (`last`, or the newest) and a stream of later events. An empty `subject` selects all.
+/// The inner error reports a gap.
 pub(super) async fn follow(
     call: Call,
+    subject: String,
     last: Option<u64>,
 ) -> Result<Result<(u64, impl Stream<Item = Event>), String>, Status> {
-    let now = events(&call, last.unwrap_or(u64::MAX), 1).await?;
+    let now = events(&call, &subject, last.unwrap_or(u64::MAX), 1).await?;
     let last = last.unwrap_or(now.last_seq);
     // A sequence number that the leader has not reached comes from another cluster.
     if is_gone(last, &now) || last > now.last_seq {
@@ -156,22 +176,23 @@ pub(super) async fn follow(
             now.first_seq
         )));
     }
-    let batches = unfold((call, last), |(call, last)| async move {
+    let batches = unfold((call, subject, last), |(call, subject, last)| async move {
         let (events, last) = tokio::select! {
-            next = next_events(&call, last) => next?,
+            next = next_events(&call, &subject, last) => next?,
             _ = call.signed_in.ended(&call.api) => return None,
         };
-        Some((iter(events), (call, last)))
+        Some((iter(events), (call, subject, last)))
     });
     Ok(Ok((last, batches.flatten())))
 }
 
 async fn server_sent(
     call: Call,
+    subject: String,
     last: Option<u64>,
 ) -> Result<Sse<impl Stream<Item = Result<Sent, Infallible>>>, RestError> {
     let gone = |message| RestError::http(StatusCode::GONE, "gone", message);
-    let (last, events) = follow(call, last).await?.map_err(gone)?;
+    let (last, events) = follow(call, subject, last).await?.map_err(gone)?;
     // Send an id without data, so that a client can resume even if it disconnects before the first event.
     let position = iter([Ok(Sent::default().id(last.to_string()))]);
     let sent = events.filter_map(|event| async move {
@@ -193,12 +214,13 @@ fn is_gone(last: u64, answer: &ListEventsResponse) -> bool {
 
 /// Waits for events, and returns them with the sequence number to continue from. `None` ends the stream; the client
 /// gets the error when it reconnects.
-async fn next_events(call: &Call, mut last: u64) -> Option<(Vec<Event>, u64)> {
+async fn next_events(call: &Call, subject: &str, mut last: u64) -> Option<(Vec<Event>, u64)> {
     loop {
         let request = ListEventsRequest {
             after_seq: last,
             wait_ms: WAIT_MS,
             limit: BATCH,
+            subject: subject.to_owned(),
         };
         let answer = call.api.own_events(&call.signed_in.caller, request).await.ok()?;
         if is_gone(last, &answer) {

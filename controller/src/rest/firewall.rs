@@ -63,9 +63,7 @@ async fn create_firewall_policy(
     Input(new): Input<NewFirewallPolicy>,
 ) -> Answer<FirewallPolicyView> {
     let request = call.change::<rpc::CreateFirewallPolicy>(new.into());
-    answer(call.api.create_firewall_policy(request))
-        .await
-        .map_err(in_body)
+    answer(call.api.create_firewall_policy(request)).await
 }
 
 /// Replace the selector and all rules of a firewall policy
@@ -78,17 +76,7 @@ async fn replace_firewall_policy(
     Input(new): Input<FirewallPolicyReplacement>,
 ) -> Answer<FirewallPolicyView> {
     let request = call.change::<rpc::SetFirewallPolicy>(new.request(name));
-    answer(call.api.set_firewall_policy(request))
-        .await
-        .map_err(in_body)
-}
-
-/// Strips the `policy.` prefix from an error's field, because REST bodies have these fields at the top level.
-fn in_body(error: RestError) -> RestError {
-    let fields = ["name", "vms", "inbound", "outbound", "revision"].into_iter();
-    fields.fold(error, |error, field| {
-        error.rename_field(&format!("policy.{field}"), field)
-    })
+    answer(call.api.set_firewall_policy(request)).await
 }
 
 /// Delete a firewall policy

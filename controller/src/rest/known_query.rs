@@ -18,7 +18,7 @@ use utoipa::openapi::RefOr;
 use utoipa::openapi::path::{Operation, ParameterIn};
 
 use super::error::RestError;
-use super::wrong_method;
+use super::{PREFIX, dry_run, wrong_method};
 
 /// The names of the query parameters, by route pattern and method.
 static PARAMETERS: LazyLock<HashMap<(String, Method), Vec<String>>> = LazyLock::new(|| {
@@ -50,7 +50,11 @@ fn query_parameters(operation: &Operation) -> Vec<String> {
 
 /// Middleware for all routes. A method that the document does not describe is refused too.
 pub(super) async fn check(path: MatchedPath, request: Request, next: Next) -> Result<Response, RestError> {
-    let route = (path.as_str().to_owned(), request.method().clone());
+    // A dry run takes the parameters of its change.
+    let route = (
+        path.as_str().replacen(dry_run::PREFIX, PREFIX, 1),
+        request.method().clone(),
+    );
     let Some(known) = PARAMETERS.get(&route) else {
         return Err(wrong_method(request).await);
     };

@@ -24,6 +24,7 @@
 //! | `request`, `list`, `etag`, `id_headers`, `error` | request extractors and response types |
 //! | `file_body`, `unread_body`, `socket` | uploads; WebSockets |
 //! | `side_effects` | the side effects in the results of changes |
+//! | `dry_run` | the routes below `/api/v1/dry-run` |
 //! | `openapi` | the description of all routes |
 //! | `redfish` | adapter for the Redfish service |
 //! | `web` | the files of the web console |
@@ -40,6 +41,7 @@ mod connect;
 mod console;
 mod controllers;
 mod devices;
+mod dry_run;
 pub(crate) mod error;
 mod etag;
 mod events;
@@ -127,6 +129,10 @@ struct Rest {
 }
 
 fn routes() -> OpenApiRouter<Rest> {
+    routes_below(PREFIX)
+}
+
+fn routes_below(prefix: &str) -> OpenApiRouter<Rest> {
     let subjects = [
         ("cluster", cluster::routes()),
         ("cluster", problems::routes()),
@@ -167,12 +173,14 @@ fn routes() -> OpenApiRouter<Rest> {
         .fold(OpenApiRouter::new(), |all, (tag, routes)| {
             all.merge(openapi::tagged(routes, tag))
         });
-    OpenApiRouter::new().nest(PREFIX, all)
+    OpenApiRouter::new().nest(prefix, all)
 }
 
 fn router(rest: Rest) -> Router {
     let (api, _) = routes().split_for_parts();
+    let (dry_runs, _) = routes_below(dry_run::PREFIX).split_for_parts();
     let api = api
+        .merge(dry_runs.route_layer(from_fn(dry_run::mark)))
         .method_not_allowed_fallback(wrong_method)
         .route_layer(from_fn(side_effects::add))
         .route_layer(from_fn(known_query::check))

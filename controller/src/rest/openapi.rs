@@ -16,11 +16,10 @@ use utoipa::{PartialSchema, ToSchema};
 use utoipa_axum::router::OpenApiRouter;
 use utoipa_axum::routes;
 
-use super::Rest;
 use super::auth::SESSION_COOKIE;
 use super::error::Refusal;
 use super::id_headers::OPERATION;
-use super::side_effects;
+use super::{PREFIX, Rest, dry_run, side_effects};
 
 /// The operation id of the only route that needs no token.
 const LOG_IN: &str = "log_in";
@@ -91,16 +90,16 @@ pub(super) fn tagged(mut routes: OpenApiRouter<Rest>, tag: &str) -> OpenApiRoute
     routes
 }
 
-/// The operations of a path, each with whether it changes something.
-fn operations(item: &mut PathItem) -> impl Iterator<Item = (bool, &mut Operation)> {
+/// The operations of a path, each with its method.
+fn operations(item: &mut PathItem) -> impl Iterator<Item = (&'static str, &mut Operation)> {
     let all = [
-        (false, &mut item.get),
-        (true, &mut item.post),
-        (true, &mut item.patch),
-        (true, &mut item.delete),
+        ("GET", &mut item.get),
+        ("POST", &mut item.post),
+        ("PATCH", &mut item.patch),
+        ("DELETE", &mut item.delete),
     ];
     all.into_iter()
-        .filter_map(|(changes, operation)| Some((changes, operation.as_mut()?)))
+        .filter_map(|(method, operation)| Some((method, operation.as_mut()?)))
 }
 
 fn document() -> OpenApi {
@@ -110,12 +109,17 @@ fn document() -> OpenApi {
     let scheme = |name: &str| SecurityRequirement::new(name, [] as [&str; 0]);
     document.security = Some(vec![scheme("token"), scheme("session")]);
     let mut results = BTreeSet::from([Refusal::name().into_owned()]);
+    let mut dry_run_results = Vec::new();
     for (path, item) in &mut document.paths.paths {
         item.parameters = names_in(path);
-        for (changes, operation) in operations(item) {
+        for (method, operation) in operations(item) {
+            let changes = method != "GET";
             complete(operation, changes);
             if changes {
                 results.extend(side_effects::result_schemas(operation));
+            }
+            if dry_run::describe_route(method, path.trim_start_matches(PREFIX), operation) {
+                dry_run_results.extend(side_effects::result_schemas(operation));
             }
         }
     }
@@ -123,6 +127,7 @@ fn document() -> OpenApi {
     let components = document.components.get_or_insert_default();
     add_common(components);
     side_effects::describe(components, &results);
+    dry_run::describe(components, &dry_run_results);
     document
 }
 

@@ -90,7 +90,7 @@ impl Caller for User {
 
     async fn events(&self, after: Option<u64>) -> Result<Option<(u64, BoxStream<'static, Event>)>, ApiError> {
         let call = Call::new(&self.rest, self.signed_in.clone());
-        let followed = events::follow(call, after)
+        let followed = events::follow(call, String::new(), after)
             .await
             .map_err(|status| ApiError::from(&status))?;
         Ok(followed.ok().map(|(last, events)| (last, events.boxed())))

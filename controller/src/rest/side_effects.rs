@@ -28,17 +28,22 @@ pub(super) async fn add(request: Request, next: Next) -> Response {
     if effects.is_empty() {
         return response;
     }
+    with_key(response, KEY, json!(SideEffectView::list(effects))).await
+}
+
+/// Adds a key to the result of a change.
+pub(super) async fn with_key(response: Response, key: &str, value: Value) -> Response {
     let (mut head, body) = response.into_parts();
     // The body is the JSON of one object, and is in memory already.
     let bytes = to_bytes(body, usize::MAX).await.unwrap_or_default();
     let Ok(mut object) = serde_json::from_slice::<Map<String, Value>>(&bytes) else {
         let fault = ApiError::new(
             Code::Internal,
-            "the change was made, but its result is no JSON object",
+            "the request has succeeded, but its result is no JSON object",
         );
         return RestError::from(fault).into_response();
     };
-    object.insert(KEY.to_owned(), json!(SideEffectView::list(effects)));
+    object.insert(key.to_owned(), value);
     head.headers.remove(CONTENT_LENGTH);
     Response::from_parts(head, Body::from(Value::Object(object).to_string()))
 }

@@ -383,6 +383,12 @@ pub const LATER_DECISIONS: u32 = 5;
 /// A migration's plan has the rate of the last migration between its hosts.
 pub const LINK_RATES: u32 = 5;
 
+/// A notification target that is saved without a change keeps its position, and so gets no open problem again.
+pub const UNCHANGED_TARGETS: u32 = 5;
+
+/// Audit records have the old and new values.
+pub const AUDIT_VALUES: u32 = 5;
+
 /// The level that a controller needs to apply the command: the highest of its kind, its fields and their values.
 pub fn level_of(kind: &Kind) -> u32 {
     let of_values = match kind {

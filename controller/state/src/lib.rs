@@ -18,6 +18,7 @@
 
 pub mod access;
 mod apply;
+mod audit;
 pub mod backup_planner;
 pub mod backups;
 mod conflicts;
@@ -50,8 +51,9 @@ pub use storage::trash_space;
 pub use vms::cloud_input;
 
 pub use apply::{
-    BmcAccess, Effect, PowerChange, PowerOrder, apply, bmc_access, changed_bmc_system, check_bmc_identity,
-    drain_side_effects, into_result, known_answer, power_orders, refusal, with_field_of_request,
+    BmcAccess, Effect, PowerChange, PowerOrder, Trial, apply, bmc_access, changed_bmc_system,
+    check_bmc_identity, drain_side_effects, dry_run, into_result, known_answer, power_orders, refusal,
+    with_field_of_request,
 };
 pub use conflicts::can_relocate;
 pub use dependents::{check_image_unused, snapshot_reads};
@@ -77,6 +79,7 @@ pub use requests::validate::export;
 pub use scheduling::affinity::{broken_rule_texts, broken_rules, group_members, rules_of_clone};
 pub use scheduling::drain_waits::shown_drain;
 pub use scheduling::failover::{failover_obstacle, vms_without_failover};
+pub use scheduling::headroom::headroom;
 pub use scheduling::staying_down::vms_staying_down;
 pub use scheduling::vm_moves::preview_vm_move;
 pub use state::codec::DecodeError;

@@ -340,10 +340,12 @@ pub const JOIN_TOKEN_MS: u64 = 3_600_000;
 pub const JOIN_TOKEN_MS_MAX: u64 = 7 * 24 * 3_600_000;
 /// Maximum number of machines that may join with one token.
 pub const JOIN_TOKEN_USES_MAX: u32 = 1_000;
-/// Maximum number of audit records kept. They take at most 16 MiB (see [`AUDIT_TEXT_BYTES_MAX`]), usually 2 MiB.
+/// Maximum number of audit records kept. They take at most 36 MiB (see the next two limits), usually 4 MiB.
 pub const AUDIT_MAX: usize = 10_000;
 /// Maximum size of each text of an audit record, in bytes; longer ones are truncated.
 pub const AUDIT_TEXT_BYTES_MAX: usize = 256;
+/// Maximum size of the old and new values of an audit record, in bytes. A full page of records stays below 4 MiB.
+pub const AUDIT_CHANGES_BYTES_MAX: usize = 2 << 10;
 /// Maximum number of audit records of one response.
 pub const AUDIT_PAGE_MAX: usize = 1_000;
 

@@ -367,7 +367,7 @@ async fn silent_host_is_declared_down_and_recovers_with_a_heartbeat() {
             let request = v1::ListEventsRequest {
                 after_seq,
                 wait_ms: WAIT_MS,
-                limit: 0,
+                ..Default::default()
             };
             let answer = client.list_events(request).await.unwrap().into_inner();
             if answer

@@ -11,10 +11,11 @@ use std::time::{Duration, Instant};
 
 use crate::support::callers::{beat, channel_to, credentials_by, half_a_call, register};
 use crate::support::{Files, PATIENCE, patient, soon};
+use drover_capabilities::{Capability, require};
 use drover_pki::IdentityKind;
 use drover_proto::v1::controller_client::ControllerClient;
 use drover_proto::v1::fleet_client::FleetClient;
-use drover_proto::v1::{HostState, ListEventsRequest, ListHostsRequest};
+use drover_proto::v1::{HostState, ListEventsRequest, ListHostsRequest, ListProblemsRequest};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use tokio::task::JoinSet;
@@ -42,6 +43,18 @@ impl Process {
     fn start_small(config: &Path) -> Self {
         let mut command = Command::new("prlimit");
         command.arg(format!("--data={}", 1 << 30)).arg(PROGRAM);
+        Self::run(command, config)
+    }
+
+    /// Starts a controller whose folder `data` is a tmpfs of 32 MiB that only this process sees.
+    fn start_on_small_disk(config: &Path, data: &Path) -> Self {
+        std::fs::create_dir_all(data).unwrap();
+        let script = r#"mount -t tmpfs -o size=32m,mode=700 tmpfs "$0" && exec "$@""#;
+        let mut command = Command::new("unshare");
+        command
+            .args(["--mount", "sh", "-c", script])
+            .arg(data)
+            .arg(PROGRAM);
         Self::run(command, config)
     }
 
@@ -163,6 +176,46 @@ async fn three_processes_survive_kill_9_of_their_leader_and_end_on_sigterm() {
         assert!(status.success(), "{status}: {said}");
         assert!(said.contains("controller stopped"), "{said}");
     }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_leader_lists_the_full_disks_of_all_controllers() {
+    if !require(&[Capability::Namespaces]) {
+        return;
+    }
+    let (files, listeners) = Files::new(3, &patient()).await;
+    drop(listeners);
+    let data = |at: usize| files.config(at).data_dir;
+    let start = |at: usize| Some(Process::start_on_small_disk(&files.config_file(at), &data(at)));
+    let processes: Vec<_> = (0..3).map(start).collect();
+    let leader = next_leader(&processes);
+    for (at, process) in processes.iter().flatten().enumerate() {
+        process.await_start();
+        let path = format!("/proc/{}/root{}/filler", process.child.id(), data(at).display());
+        let mut filler = std::fs::File::create(path).unwrap();
+        std::io::copy(&mut std::io::repeat(0), &mut filler).unwrap_err();
+        // Leave 1 MiB, so that the controller keeps running.
+        filler
+            .set_len(filler.metadata().unwrap().len() - (1 << 20))
+            .unwrap();
+    }
+    let credentials = credentials_by(&files, IdentityKind::User, "admin");
+    let mut admin = ControllerClient::new(channel_to(&files, leader, &credentials));
+    soon("three nearly full disks", async {
+        loop {
+            let list = admin.list_problems(ListProblemsRequest::default()).await.unwrap();
+            let problems = list.into_inner().problems.into_iter();
+            if problems
+                .filter(|problem| problem.kind == "controller_disk_nearly_full")
+                .count()
+                == 3
+            {
+                return;
+            }
+            tokio::time::sleep(Duration::from_millis(100)).await;
+        }
+    })
+    .await;
 }
 
 /// Starts 1,000 calls that each send only part of their message.

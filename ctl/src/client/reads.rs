@@ -118,12 +118,18 @@ impl Client {
         Ok(self.ask::<rpc::ListMigrations>(request).await?.migrations)
     }
 
-    /// The events after `after_seq`, waiting up to `wait_ms` for one.
-    pub async fn events(&self, after_seq: u64, wait_ms: u32) -> Result<v1::ListEventsResponse> {
+    /// The events of `subject`, or all if it is empty, after `after_seq`. Waits up to `wait_ms` for one.
+    pub async fn events(
+        &self,
+        subject: &str,
+        after_seq: u64,
+        wait_ms: u32,
+    ) -> Result<v1::ListEventsResponse> {
         let request = v1::ListEventsRequest {
             after_seq,
             wait_ms,
             limit: 0,
+            subject: subject.to_owned(),
         };
         self.ask::<rpc::ListEvents>(request).await
     }

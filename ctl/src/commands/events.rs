@@ -21,6 +21,9 @@ pub struct EventsArgs {
     /// Only events after this sequence number
     #[arg(long, default_value_t = 0, value_name = "SEQ")]
     pub after: u64,
+    /// Only events of this object, e.g. vm/web or host/host1
+    #[arg(long, value_name = "KIND/NAME")]
+    pub of: Option<String>,
 }
 
 /// `ctl events`
@@ -35,10 +38,11 @@ pub async fn run(session: &Session, args: &EventsArgs) -> Result<()> {
 async fn report(session: &Session, args: &EventsArgs) -> Result<()> {
     let mut after = args.after;
     let mut past = Vec::new();
+    let subject = args.of.as_deref().unwrap_or_default();
     loop {
         let wait_ms = if args.follow { WAIT_MS } else { 0 };
         let asked = Instant::now();
-        let answer = session.client.events(after, wait_ms).await?;
+        let answer = session.client.events(subject, after, wait_ms).await?;
         let caught_up = answer.events.is_empty();
         for event in answer.events {
             after = after.max(event.seq);
@@ -54,6 +58,8 @@ async fn report(session: &Session, args: &EventsArgs) -> Result<()> {
             break;
         }
         if caught_up {
+            // Skip the events that did not match, or the leader would search them again at each change.
+            after = after.max(answer.last_seq);
             not_too_soon(asked).await;
         }
     }

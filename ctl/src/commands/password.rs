@@ -1,4 +1,4 @@
-//! New passwords: from a file, or typed twice on a terminal that does not show them.
+//! Passwords: from a file, or typed on a terminal that does not show them. A new one is typed twice.
 
 use std::io::{self, BufRead, IsTerminal, Read, Write};
 use std::path::Path;
@@ -31,14 +31,25 @@ pub fn can_ask() -> bool {
     io::stdin().is_terminal()
 }
 
-/// Asks for a new password; empty if only Enter is pressed.
-pub fn ask(user: &str, hint: &str) -> Result<String> {
+/// Hides what is typed. `option` replaces the prompt where there is no terminal.
+fn hide_input(option: &str) -> Result<TerminalMode> {
     if !can_ask() {
-        let message = "cannot ask for the password, standard input is not a terminal; use --password-file";
+        let message = format!("cannot ask for the password, standard input is not a terminal; use {option}");
         return Err(CliError::usage(message));
     }
     let hide = |settings: &mut Termios| settings.local_flags.remove(LocalFlags::ECHO);
-    let _hidden = TerminalMode::enter(hide, "cannot hide the password")?;
+    TerminalMode::enter(hide, "cannot hide the password")
+}
+
+/// Asks for the user's current password.
+pub fn ask_current(user: &str) -> Result<String> {
+    let _hidden = hide_input("--current-password-file")?;
+    prompt(&format!("Current password of {user}: "))
+}
+
+/// Asks for a new password; empty if only Enter is pressed.
+pub fn ask(user: &str, hint: &str) -> Result<String> {
+    let _hidden = hide_input("--password-file")?;
     let password = prompt(&format!("New password for {user}{hint}: "))?;
     if !password.is_empty() && prompt("Again: ")? != password {
         return Err(CliError::usage("the two passwords differ"));

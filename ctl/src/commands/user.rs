@@ -1,11 +1,11 @@
-//! `ctl user list|create|set|delete`, and `ctl whoami`.
+//! `ctl user list|create|set|password|delete`, and `ctl whoami`.
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use clap::{ArgGroup, Args, Subcommand, ValueEnum};
 use drover_proto::{rpc, v1};
-use drover_views::requests::{NewRole, NewUser, UserChange};
+use drover_views::requests::{NewRole, NewUser, PasswordChange, UserChange};
 use drover_views::{Role, UserView, WhoAmIView};
 
 use super::{Session, password};
@@ -19,7 +19,7 @@ const PASSWORD_TIMEOUT: Duration = Duration::from_secs(15);
 /// What `ctl user create --help` and others end with.
 const ROLES_HELP: &str = "\
 Roles (each includes the previous ones):
-  viewer    read everything except secrets
+  viewer    read everything except secrets, users and the audit log
   vm-user   start, stop and use VMs
   operator  create, change, migrate and delete VMs, volumes and networks; drain hosts
   admin     everything
@@ -47,6 +47,15 @@ pub enum UserCommand {
     /// Change a user's roles or password, or disable the user
     #[command(after_help = ROLES_HELP)]
     Set(SetUserArgs),
+    /// Change your own password; ends your other sessions
+    Password {
+        /// File with the current password, `-` for standard input [default: prompt]
+        #[arg(long, value_name = "FILE")]
+        current_password_file: Option<PathBuf>,
+        /// File with the new password, `-` for standard input [default: prompt]
+        #[arg(long, value_name = "FILE")]
+        password_file: Option<PathBuf>,
+    },
     /// Delete a user and the user's tokens
     #[command(alias = "rm")]
     Delete {
@@ -139,6 +148,10 @@ pub async fn run(session: &Session, command: UserCommand) -> Result<()> {
             session.out.done(&view, &format!("{} created, {how}", view.name))
         }
         UserCommand::Set(args) => set(session, args).await,
+        UserCommand::Password {
+            current_password_file,
+            password_file,
+        } => change_own_password(session, current_password_file, password_file).await,
         UserCommand::Delete { user: name, .. } if name == drover_proto::feature_hold::USER => {
             Err(CliError::usage(format!(
                 "{name} holds the feature level; end the hold with `ctl cluster set --feature-level auto`, which prevents a rollback"
@@ -199,6 +212,31 @@ async fn set(session: &Session, args: SetUserArgs) -> Result<()> {
     let answer = client.ask_with::<rpc::ChangeUser>(change.request(user), policy, PASSWORD_TIMEOUT);
     let view = UserView::from(answer.await?);
     session.out.done(&view, &format!("{} changed", view.name))
+}
+
+async fn change_own_password(
+    session: &Session,
+    current_file: Option<PathBuf>,
+    new_file: Option<PathBuf>,
+) -> Result<()> {
+    if current_file == new_file && new_file.as_deref() == Some(Path::new("-")) {
+        return Err(CliError::usage(
+            "only one of the two passwords can come from standard input; put the other into a file",
+        ));
+    }
+    let client = &session.client;
+    let caller = client.ask::<rpc::WhoAmI>(Default::default()).await?.caller;
+    let user = caller.strip_prefix("user/").unwrap_or(&caller);
+    let change = PasswordChange {
+        current_password: current_file
+            .map_or_else(|| password::ask_current(user), |path| password::read(&path))?,
+        new_password: new_file.map_or_else(|| password::ask(user, ""), |path| password::read(&path))?,
+    };
+    let answer =
+        client.ask_with::<rpc::ChangePassword>(change.into(), RetryPolicy::default(), PASSWORD_TIMEOUT);
+    let view = UserView::from(answer.await?);
+    let sentence = format!("changed the password of {user}; other sessions have ended, tokens stay valid");
+    session.out.done(&view, &sentence)
 }
 
 /// `ctl whoami`

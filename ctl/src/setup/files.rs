@@ -494,7 +494,7 @@ fn read<T: DeserializeOwned>(file: &str) -> Result<Option<T>> {
     match drover_text::read(&path) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
         text => text
-            .and_then(|text| Ok(serde_json::from_str(&text)?))
+            .and_then(|text| Ok(drover_text::from_json(&text)?))
             .map_err(failed(path.display())),
     }
 }

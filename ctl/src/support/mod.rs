@@ -113,10 +113,10 @@ async fn cluster(client: &Client) -> Vec<Part> {
 }
 
 async fn events(client: &Client) -> Result<Vec<v1::Event>> {
-    let first = client.events(0, 0).await?;
+    let first = client.events("", 0, 0).await?;
     let mut events = first.events;
     while let Some(last) = events.last().filter(|event| event.seq < first.last_seq) {
-        let more = client.events(last.seq, 0).await?.events;
+        let more = client.events("", last.seq, 0).await?.events;
         if more.is_empty() {
             break;
         }

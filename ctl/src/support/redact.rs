@@ -27,8 +27,12 @@ fn clean(value: &mut Value) {
         Value::String(found) => *found = text(found),
         Value::Array(items) => items.iter_mut().for_each(clean),
         Value::Object(fields) => {
+            let is_secret = |key: &str| KEYS.iter().any(|secret| key.ends_with(secret));
+            // A change in an audit record has its key in `field`.
+            let changes_secret = fields.get("field").and_then(Value::as_str).is_some_and(is_secret);
             for (key, value) in fields {
-                if !value.is_null() && KEYS.iter().any(|secret| key.ends_with(secret)) {
+                let is_changed_value = changes_secret && ["old", "new"].contains(&key.as_str());
+                if !value.is_null() && (is_secret(key) || is_changed_value) {
                     *value = REMOVED.into();
                 } else {
                     clean(value);
@@ -69,6 +73,17 @@ fn secret_at(line: &str) -> Option<usize> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn old_and_new_values_of_a_secret_key_are_removed() {
+        let change = |field: &str| serde_json::json!({"field": field, "old": "before", "new": "after"});
+        let cleaned = json(change("cmdline"));
+        assert!(
+            !cleaned.contains("before") && !cleaned.contains("after"),
+            "{cleaned}"
+        );
+        assert!(json(change("restart")).contains("before"));
+    }
 
     #[test]
     fn a_line_ends_where_a_secret_begins_and_others_stay() {

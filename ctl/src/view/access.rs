@@ -3,6 +3,7 @@
 use drover_views::{AuditView, ReasonView, RevocationView, RoleView, TokenView, UserView, WhoAmIView};
 
 use super::cell::{dash, joined};
+use super::change::change_texts;
 use crate::output::{Detailed, Streamed, Tabular};
 use crate::units::instant;
 
@@ -75,8 +76,18 @@ impl Tabular for TokenView {
     }
 }
 
+/// The changed values; `None` if the record has none.
+fn changes_cell(record: &AuditView) -> Option<String> {
+    if record.unchanged {
+        return Some("nothing changed".to_owned());
+    }
+    let texts = change_texts(record.subject.as_deref(), &record.changes, record.omitted_changes);
+    (!texts.is_empty()).then(|| texts.join("; "))
+}
+
 impl Tabular for AuditView {
-    const HEAD: &'static [&'static str] = &["TIME", "CALLER", "FROM", "ACTION", "SUBJECT", "ERROR"];
+    const HEAD: &'static [&'static str] =
+        &["TIME", "CALLER", "FROM", "ACTION", "SUBJECT", "ERROR", "CHANGES"];
 
     #[allow(clippy::misnamed_getters, reason = "a change is named by its request")]
     fn id(&self) -> &str {
@@ -91,6 +102,7 @@ impl Tabular for AuditView {
             self.action.clone(),
             dash(self.subject.as_deref()),
             dash(self.error.as_ref().map(ReasonView::line).as_deref()),
+            dash(changes_cell(self).as_deref()),
         ]
     }
 }
@@ -100,9 +112,10 @@ impl Streamed for AuditView {
     fn line(&self) -> String {
         let Self { caller, action, .. } = self;
         let [from, subject] = [&self.from, &self.subject].map(|text| dash(text.as_deref()));
-        let error = self.error.as_ref().map(ReasonView::line).unwrap_or_default();
+        let error = self.error.as_ref().map(ReasonView::line);
+        let result = error.or_else(|| changes_cell(self)).unwrap_or_default();
         format!(
-            "{}  {caller:<12}  {from:<15}  {action:<16}  {subject:<16}  {error}",
+            "{}  {caller:<12}  {from:<15}  {action:<16}  {subject:<16}  {result}",
             instant(self.time_ms)
         )
         .trim_end()

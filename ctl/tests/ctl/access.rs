@@ -95,6 +95,35 @@ fn a_password_is_typed_twice_and_not_shown() {
 }
 
 #[test]
+fn own_password_change_sends_the_current_and_the_new_password() {
+    let fake = Fake::start();
+    fake.state().feature_level = 5;
+    let [current, new] = ["current", "new"].map(|name| {
+        let file = fake.dir.path().join(name);
+        std::fs::write(&file, format!("the {name} password\n")).unwrap();
+        file.display().to_string()
+    });
+    let ended = fake.run(&format!("user password --password-file {new}"));
+    assert!(
+        ended.code == Some(2) && ended.stderr.contains("--current-password-file"),
+        "{ended:?}"
+    );
+    let ended = fake.run(&format!(
+        "user password --current-password-file {current} --password-file {new}"
+    ));
+    assert!(
+        ended.stdout.starts_with("changed the password of ada"),
+        "{ended:?}"
+    );
+    let state = fake.state();
+    let [change] = &state.password_changes[..] else {
+        panic!("{:?}", state.password_changes)
+    };
+    assert_eq!(change.current_password, "the current password");
+    assert_eq!(change.new_password, "the new password");
+}
+
+#[test]
 fn what_is_not_named_of_a_user_stays() {
     let fake = Fake::start();
     assert_eq!(fake.run("user set ada --disable").code, Some(0));

@@ -553,7 +553,12 @@ fn a_policy_says_what_it_selects_and_keeps() {
         0,
         "every backup is kept",
     );
-    assert_says(&fake, "backup policy set p --time-zone=", 2, "time_zone");
+    assert_says(
+        &fake,
+        "backup policy set p --time-zone=",
+        2,
+        "--time-zone is empty",
+    );
 }
 
 #[test]

@@ -162,8 +162,10 @@ fn refusals_by_state_end_with_4_and_no_leader_with_5() {
     assert_eq!(ended.code, Some(2));
     assert_eq!(
         ended.stderr,
-        "error: memory_mib is 4 [invalid_argument] (field spec.memory_mib)\n"
+        "error: --memory is 4 MiB [invalid_argument] (option --memory)\n"
     );
+    let ended = fake.run("vm create vm1 --image probe --memory 4 -o json");
+    assert!(ended.stderr.contains(r#""field":"spec.memory_mib""#), "{ended:?}");
 }
 
 #[test]

@@ -195,6 +195,28 @@ fn a_restored_host_takes_vms_again() {
 }
 
 #[test]
+fn a_restore_says_which_vms_have_returned() {
+    let fake = drained(DrainPhase::Empty, None);
+    for (name, host) in [("db", "host1"), ("web", "host2")] {
+        let mut running = vm(name, v1::VmState::Running);
+        running.placement.as_mut().unwrap().host = host.into();
+        fake.state().vms.insert(name.into(), (running, Vec::new()));
+    }
+    let web = v1::DrainedVm {
+        vm: "web".into(),
+        to: "host2".into(),
+        ..v1::DrainedVm::default()
+    };
+    fake.state().hosts[0].drain.as_mut().unwrap().vms.push(web);
+    let ended = fake.run("host restore host1");
+    assert_eq!(
+        ended.stdout, "host1 takes VMs again; VMs that have returned: db\n",
+        "{ended:?}"
+    );
+    assert!(ended.stderr.contains("web stays on host2"), "{ended:?}");
+}
+
+#[test]
 fn balance_migrates_only_with_apply() {
     let fake = Fake::start();
     let running = vm("vm1", v1::VmState::Running);

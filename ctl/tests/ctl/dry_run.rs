@@ -1,4 +1,4 @@
-//! `ctl migrate … --dry-run`: what it prints, and the exit codes that scripts go by.
+//! `--dry-run` of migrations and of other changes: what it prints, and the exit codes that scripts go by.
 
 use drover_proto::v1;
 
@@ -130,4 +130,63 @@ fn the_dry_run_of_a_stopped_vm_ends_as_its_move_would() {
         assert_eq!(ended.json()["feasible"], exit == 0);
         assert!(!ended.stdout.contains("vm_state"), "{ended:?}");
     }
+}
+
+#[test]
+fn a_change_with_dry_run_is_sent_only_as_one_and_nothing_is_awaited() {
+    let fake = Fake::start();
+    fake.state().feature_level = 5;
+    for (line, method) in [
+        ("vm start vm1", "StartVm"),
+        ("vm delete vm1 --purge", "DeleteVm"),
+        ("volume create data --size 1GiB", "CreateVolume"),
+        ("cluster shutdown", "ShutdownCluster"),
+        ("cluster set balance on", "SetPolicy"),
+        ("token create ci", "CreateToken"),
+    ] {
+        let ended = fake.run(&format!("{line} --dry-run"));
+        let expected = format!(
+            "vm/vm1 method: - -> {method}\ndry run: the request would be accepted; nothing was changed\n"
+        );
+        assert_eq!(
+            (ended.code, ended.stdout.as_str()),
+            (Some(0), expected.as_str()),
+            "{ended:?}"
+        );
+        assert_eq!(fake.state().calls.last().unwrap().0, "dry_run", "{line}");
+    }
+    for call in [
+        "start_vm",
+        "delete_vm",
+        "create_volume",
+        "shutdown_cluster",
+        "set_policy",
+        "create_token",
+    ] {
+        assert_eq!(fake.calls(call), 0, "{call}");
+    }
+    let result = fake.run("vm stop vm1 --dry-run -o json").json();
+    assert_eq!(result["dry_run"]["changes"][0]["new"], "StopVm");
+    assert!(result["spec"].is_object(), "{result}");
+}
+
+#[test]
+fn a_command_without_a_dry_run_does_nothing() {
+    let fake = Fake::start();
+    for line in [
+        "image delete probe",
+        "cluster set --feature-level hold",
+        "host set host1 --label rack=a --migration-bandwidth 100MiB",
+        "host confirm-off host1 host2 --yes",
+    ] {
+        let ended = fake.run(&format!("{line} --dry-run"));
+        assert_eq!(ended.code, Some(2), "{ended:?}");
+        assert!(ended.stderr.contains("--dry-run"), "{ended:?}");
+    }
+    assert_eq!(fake.calls("dry_run"), 0);
+
+    fake.state().unknown_calls.push("dry_run");
+    let ended = fake.run("vm stop vm1 --dry-run");
+    assert!(ended.stderr.contains("too old"), "{ended:?}");
+    assert_eq!(fake.calls("stop_vm"), 0);
 }

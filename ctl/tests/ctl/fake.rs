@@ -155,6 +155,8 @@ pub struct State {
     pub users: Vec<(v1::User, String)>,
     /// Changes of users.
     pub user_changes: Vec<v1::ChangeUserRequest>,
+    /// Changes of the caller's password.
+    pub password_changes: Vec<v1::ChangePasswordRequest>,
     /// Tokens that were asked for.
     pub tokens: Vec<v1::CreateTokenRequest>,
     /// Who changed what, oldest first.
@@ -995,9 +997,11 @@ impl Controller for Service {
     async fn restore_host(&self, request: Request<v1::RestoreHostRequest>) -> Answer<v1::Host> {
         let mut state = self.enter("restore_host", &request.into_inner().request_id)?;
         let host = state.hosts.first_mut().expect("the test has a host");
-        (host.cordon, host.drain) = (None, None);
-        let host = host.clone();
-        answer(state, host)
+        host.cordon = None;
+        // The response lists the VMs that return. They are back by the next read.
+        let restored = host.clone();
+        host.drain = None;
+        answer(state, restored)
     }
 
     async fn plan_drain(&self, _: Request<v1::DrainHostRequest>) -> Answer<v1::DrainPlan> {
@@ -2360,6 +2364,13 @@ impl Controller for Service {
         answer(state, user)
     }
 
+    async fn change_password(&self, request: Request<v1::ChangePasswordRequest>) -> Answer<v1::User> {
+        let request = request.into_inner();
+        let mut state = self.enter("change_password", &request.request_id)?;
+        state.password_changes.push(request);
+        answer(state, v1::User::default())
+    }
+
     async fn delete_user(&self, request: Request<v1::DeleteUserRequest>) -> Answer<v1::User> {
         let request = request.into_inner();
         let state = self.enter("delete_user", &request.request_id)?;
@@ -2445,6 +2456,23 @@ impl Controller for Service {
 
     async fn join_cluster(&self, _: Request<v1::JoinClusterRequest>) -> Answer<v1::JoinClusterResponse> {
         Err(ApiError::new(Code::Denied, "no authority").into())
+    }
+
+    async fn dry_run(&self, request: Request<v1::DryRunRequest>) -> Answer<v1::DryRunResponse> {
+        let _state = self.enter("dry_run", "")?;
+        let change = v1::FieldChange {
+            subject: "vm/vm1".into(),
+            field: "method".into(),
+            old_value: None,
+            new_value: Some(request.into_inner().method),
+        };
+        Ok(Response::new(v1::DryRunResponse {
+            changes: Some(v1::ChangeList {
+                fields: vec![change],
+                ..Default::default()
+            }),
+            ..Default::default()
+        }))
     }
 
     async fn list_events(&self, request: Request<v1::ListEventsRequest>) -> Answer<v1::ListEventsResponse> {

@@ -49,6 +49,7 @@ mod terminal;
 mod top;
 mod trash;
 mod unreachable;
+mod untrusted_text;
 mod unused_data;
 mod vm;
 mod vm_import;

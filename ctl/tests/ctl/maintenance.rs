@@ -247,7 +247,8 @@ fn a_failure_is_shown_with_its_output_as_text_and_with_the_remedy() {
     let fake = cluster([run]);
     for line in [UPDATE, "maintenance status", "maintenance status 7"] {
         let ended = fake.run(line);
-        let said = ended.stdout + &ended.stderr;
+        // The further lines of an error are indented.
+        let said = ended.stdout + &ended.stderr.replace("\n  ", "\n");
         let output = "output of host1:\n  \u{fffd}[2Jdpkg\n  E: no space\n";
         for part in ["it broke", output, "`ctl maintenance resume`", "--skip host1"] {
             assert!(said.contains(part), "{part}: {said}");

@@ -11,6 +11,7 @@
 //!
 //! This crate does not collect metrics, and does not write or rotate files.
 
+mod record;
 mod relay;
 
 use std::env::{self, VarError};
@@ -71,7 +72,7 @@ pub fn init(default_filter: &str) -> Result<(), LogError> {
     let format = format(text_of(FORMAT, env::var(FORMAT))?.as_deref())?;
     let log = tracing_subscriber::fmt()
         .with_env_filter(filter)
-        .with_writer(|| Output)
+        .with_writer(move || Output(format))
         // An error message would also go to standard error, and panic if the disk is full; a daemon must not end because of
         // its log.
         .log_internal_errors(false)
@@ -94,16 +95,17 @@ pub fn write_forever() {
     }
 }
 
-/// Standard error, directly or through the relay.
-struct Output;
+/// Standard error, directly or through the relay. Each write is one whole record.
+struct Output(Format);
 
 impl Write for Output {
-    fn write(&mut self, line: &[u8]) -> io::Result<usize> {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        let line = record::line(bytes, self.0);
         match RELAY.get() {
-            Some(relay) => relay.add(line),
-            None => io::stderr().write_all(line)?,
+            Some(relay) => relay.add(line.as_bytes()),
+            None => io::stderr().write_all(line.as_bytes())?,
         }
-        Ok(line.len())
+        Ok(bytes.len())
     }
 
     fn flush(&mut self) -> io::Result<()> {

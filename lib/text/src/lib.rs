@@ -1,10 +1,18 @@
 //! Turns the bytes of a user's file into text. Every reader of such a file uses this crate, so all accept the same encodings.
 //!
 //! A byte order mark selects UTF-8 or UTF-16, and is removed. A file without one is UTF-8. No encoding is guessed.
+//!
+//! On its way out of a program, such text passes [`one_line`] or one of its relatives.
+
+mod display;
+mod json;
 
 use std::borrow::Cow;
 use std::path::Path;
 use std::{fs, io};
+
+pub use display::{escaped, one_line, readable, short_line, shortened};
+pub use json::from_json;
 
 /// The position at which a file stops being text, counted from 1. The message quotes no content, which may be secret.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]

@@ -4,6 +4,7 @@ use drover_proto::v1;
 use serde::Serialize;
 use utoipa::ToSchema;
 
+use crate::change::ChangeView;
 use crate::enums::view_enum;
 use crate::reason::ReasonView;
 use crate::wire::some;
@@ -11,7 +12,7 @@ use crate::wire::some;
 view_enum! {
     /// A set of allowed actions. Each role includes the roles before it.
     Role from Role {
-        /// Reads everything except secrets.
+        /// Reads everything except secrets, users and the audit log.
         Viewer = "viewer",
         /// Starts, stops and uses VMs: consoles, ports, snapshots.
         VmUser = "vm-user",
@@ -215,10 +216,17 @@ pub struct AuditView {
     pub request_id: String,
     /// Reason why the change was refused; null if it was accepted.
     pub error: Option<ReasonView>,
+    /// Values that the request has changed, beginning with those of its subject.
+    pub changes: Vec<ChangeView>,
+    /// Minimum number of further changes, which did not fit into the record.
+    pub omitted_changes: u32,
+    /// Whether the request was accepted and has changed nothing. Always false before feature level 5.
+    pub unchanged: bool,
 }
 
 impl From<v1::AuditRecord> for AuditView {
     fn from(record: v1::AuditRecord) -> Self {
+        let changes = record.changes.unwrap_or_default();
         Self {
             seq: record.seq,
             time_ms: record.time_ms,
@@ -229,6 +237,9 @@ impl From<v1::AuditRecord> for AuditView {
             subject: some(record.subject),
             request_id: record.request_id,
             error: ReasonView::from_proto(record.error),
+            changes: changes.fields.into_iter().map(ChangeView::from).collect(),
+            omitted_changes: changes.omitted,
+            unchanged: changes.unchanged,
         }
     }
 }

@@ -1,5 +1,6 @@
 //! An event.
 
+use drover_proto::codes::shown_message;
 use drover_proto::v1;
 use serde::Serialize;
 use utoipa::ToSchema;
@@ -40,7 +41,7 @@ impl From<v1::Event> for EventView {
             kind,
             subject,
             vm_uuid: some(vm_uuid),
-            message,
+            message: shown_message(&message),
         }
     }
 }

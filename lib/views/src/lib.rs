@@ -10,9 +10,11 @@ mod bmc;
 mod boot;
 mod ceph;
 mod ceph_pool;
+mod change;
 mod cluster;
 mod crash;
 mod drain;
+mod dry_run;
 mod enums;
 mod event;
 mod failover;
@@ -73,6 +75,7 @@ pub use ceph::{
     HostCephView,
 };
 pub use ceph_pool::CephPoolView;
+pub use change::ChangeView;
 pub use cluster::{
     ClusterShutdownView, ClusterView, FeatureLevelView, MemberRole, MemberView, PolicyView, SettingsView,
     ShutdownPhase,
@@ -83,6 +86,7 @@ pub use drain::{
     PlannedMoveView,
 };
 pub use drover_proto::convergence_advice;
+pub use dry_run::{DryRunResultView, HeadroomView};
 pub use event::EventView;
 pub use failover::{FailoverObstacle, FailoverObstacleView, VmsStayingDownView};
 pub use firewall::{

@@ -42,6 +42,6 @@ impl ReasonView {
 
     /// One line for people.
     pub fn line(&self) -> String {
-        format!("{} [{}]", self.message, self.code)
+        format!("{} [{}]", drover_text::one_line(&self.message), self.code)
     }
 }

@@ -88,6 +88,7 @@ impl SideEffectView {
             0 => String::new(),
             count => format!(" and {count} more"),
         };
-        format!("{} ({}{more})", self.message, self.subjects.join(", "))
+        let message = drover_text::one_line(&self.message);
+        format!("{message} ({}{more})", self.subjects.join(", "))
     }
 }

@@ -206,7 +206,7 @@ pub(super) mod tests {
     }
 
     #[test]
-    fn a_truncated_image_of_any_format_is_refused() {
+    fn a_truncated_image_of_any_format_is_refused_before_it_is_copied() {
         for (name, script) in IMAGES {
             let Some(dir) = folder(script) else { return };
             let file = File::options().write(true).open(dir.path().join(name)).unwrap();
@@ -220,9 +220,13 @@ pub(super) mod tests {
             };
             for length in lengths {
                 file.set_len(length).unwrap();
-                let result = volume(dir.path(), name);
+                let result = open(dir.path(), name);
                 // Without its footer a fixed VHD is a raw disk, whose partition table is checked.
                 assert!(result.is_err(), "{name} with {length} of {bytes} bytes");
+                if name == "s.vmdk" {
+                    let refusal = result.err().unwrap().to_string();
+                    assert!(refusal.starts_with("the file is truncated"), "{refusal}");
+                }
             }
         }
     }

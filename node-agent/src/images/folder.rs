@@ -149,6 +149,7 @@ impl Images {
                 conversion,
                 mut problem,
                 remedy,
+                is_truncated: _,
             } = known.kind.clone();
             if let Some(conversion) = conversion {
                 // Check for the converter even if the disk size is cached, because it may have been uninstalled since.

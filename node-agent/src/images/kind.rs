@@ -15,7 +15,7 @@ use super::convert::Program;
 use super::convert::foreign::QEMU_IMG;
 use super::convert::unpack::{GZIP, XZ, ZSTD};
 use super::raw_disk::{iso_bytes, read_at, u32_at, u64_at};
-use super::reader::{Disk, Obstacle, QCOW2_MAGIC};
+use super::reader::{Disk, Obstacle, QCOW2_MAGIC, truncated};
 use super::web_page;
 
 /// Maximum number of program headers to read; a kernel has a handful.
@@ -24,6 +24,8 @@ const PROGRAM_HEADERS_MAX: u16 = 64;
 const NOTES_BYTES_MAX: u64 = 64 * 1024;
 
 /// Offsets in the bzImage's setup header (Linux, Documentation/arch/x86/boot.rst).
+const SETUP_SECTORS_AT: usize = 0x1f1;
+const KERNEL_UNITS_AT: usize = 0x1f4;
 const BOOT_FLAG_AT: usize = 0x1fe;
 const HEADER_MAGIC_AT: usize = 0x202;
 const HEADER_VERSION_AT: usize = 0x206;
@@ -129,6 +131,8 @@ pub struct ImageKind {
     pub problem: String,
     /// The command that converts the file into a usable image; empty if there is none.
     pub remedy: String,
+    /// Whether the problem is that the file lacks its end. For an image with a `conversion`, that is found only later.
+    pub is_truncated: bool,
 }
 
 impl ImageKind {
@@ -158,19 +162,14 @@ impl ImageKind {
     fn invalid(problem: impl Into<String>) -> Self {
         Self::unusable("invalid", problem, String::new())
     }
-}
 
-impl From<Detected> for ImageKind {
-    fn from(detected: Detected) -> Self {
-        match detected {
-            Ok(kind) => Self::usable(kind),
-            Err(problem) => Self::invalid(problem),
+    fn marked_truncated(self) -> Self {
+        Self {
+            is_truncated: true,
+            ..self
         }
     }
 }
-
-/// The detected kernel format, or the reason why the kernel is unusable.
-type Detected = Result<&'static str, String>;
 
 /// Detects the kind of the image at `path`. Reads only its headers and tables.
 pub fn detect(path: &Path, name: &str) -> ImageKind {
@@ -185,10 +184,10 @@ pub fn detect(path: &Path, name: &str) -> ImageKind {
 pub fn kind_of(file: File, name: &str) -> io::Result<ImageKind> {
     let head = read_at(&file, 0, HEAD_BYTES as u64)?;
     if head.starts_with(&ELF_MAGIC) {
-        return elf(&file, &head).map(ImageKind::from);
+        return elf(&file, &head);
     }
     if u16_at(&head, BOOT_FLAG_AT) == Some(0xaa55) && bytes_at(&head, HEADER_MAGIC_AT) == Some(*b"HdrS") {
-        return Ok(bzimage(&head).into());
+        return Ok(bzimage(&head, file.metadata()?.len()));
     }
     if head.is_empty() {
         return Ok(ImageKind::invalid("the file is empty"));
@@ -218,7 +217,7 @@ pub fn kind_of(file: File, name: &str) -> io::Result<ImageKind> {
     }
     if !head.starts_with(CPIO) && is_raw_disk(&file)? {
         if let Some(problem) = cut_short_iso(&file)? {
-            return Ok(ImageKind::unusable(ISO_KIND, problem, String::new()));
+            return Ok(ImageKind::unusable(ISO_KIND, problem, String::new()).marked_truncated());
         }
         // A volume can also be created from an ISO image, and is bootable if the image is hybrid.
         let kind = iso_bytes(&file)?.map_or("disk", |_| ISO_KIND);
@@ -252,10 +251,7 @@ pub fn kind_of(file: File, name: &str) -> io::Result<ImageKind> {
 }
 
 /// The error text for a truncated ISO image, as after an interrupted download; `None` for any other file.
-///
-/// # Errors
-/// The file cannot be read.
-pub fn cut_short_iso(file: &File) -> io::Result<Option<String>> {
+fn cut_short_iso(file: &File) -> io::Result<Option<String>> {
     let has = file.metadata()?.len();
     Ok(iso_bytes(file)?.filter(|needed| *needed > has).map(|needed| {
         format!("the ISO image is cut short: its file system needs {needed} bytes, but the file has {has}; download or copy it again")
@@ -300,6 +296,9 @@ fn disk(file: File, kind: &'static str) -> ImageKind {
             disk_bytes,
             ..ImageKind::default()
         },
+        Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => {
+            ImageKind::invalid(error.to_string()).marked_truncated()
+        }
         Err(error) => ImageKind::invalid(format!("cannot be used as a disk: {error}")),
     }
 }
@@ -412,21 +411,36 @@ fn shell_word(text: &str) -> String {
     format!("'{}'", text.replace('\'', "'\\''"))
 }
 
-fn bzimage(head: &[u8]) -> Detected {
+fn bzimage(head: &[u8], bytes: u64) -> ImageKind {
     let version = u16_at(head, HEADER_VERSION_AT).unwrap_or(0);
     if version < 0x200
         || head
             .get(LOAD_FLAGS_AT)
             .is_none_or(|flags| flags & LOADED_HIGH == 0)
     {
-        return Err("zImage kernels are not supported, expected a bzImage".to_owned());
+        return ImageKind::invalid("zImage kernels are not supported, expected a bzImage");
     }
-    Ok("bzimage")
+    let setup_sectors = match head.get(SETUP_SECTORS_AT) {
+        None | Some(0) => 4,
+        Some(sectors) => u64::from(*sectors),
+    };
+    // The size is rounded up to units of 16 bytes, and has 32 bits since version 2.04.
+    let units = u32_at(head, KERNEL_UNITS_AT).filter(|units| *units > 0 && version >= 0x204);
+    match units.map(|units| (setup_sectors + 1) * SECTOR + u64::from(units - 1) * 16) {
+        Some(needed) if needed > bytes => truncated_kernel(needed, bytes),
+        _ => ImageKind::usable("bzimage"),
+    }
+}
+
+fn truncated_kernel(needed: u64, has: u64) -> ImageKind {
+    let error = truncated(format!("its headers need {needed} bytes, but it has {has}"));
+    ImageKind::invalid(error.to_string()).marked_truncated()
 }
 
 /// Detects the kernel type from the ELF-64 header and program headers (System V ABI, chapters 4 and 5).
-fn elf(file: &File, head: &[u8]) -> io::Result<Detected> {
-    let refuse = |problem: &str| Ok(Err(problem.to_owned()));
+fn elf(file: &File, head: &[u8]) -> io::Result<ImageKind> {
+    let refuse = |problem: &str| Ok(ImageKind::invalid(problem));
+    let refuse_truncated = |problem: &str| Ok(ImageKind::invalid(problem).marked_truncated());
     let (Some(kind), Some(machine), Some(offset), Some(size), Some(count)) = (
         u16_at(head, 16),
         u16_at(head, 18),
@@ -434,7 +448,7 @@ fn elf(file: &File, head: &[u8]) -> io::Result<Detected> {
         u16_at(head, 54),
         u16_at(head, 56),
     ) else {
-        return refuse("truncated ELF header");
+        return refuse_truncated("truncated ELF header");
     };
     if head[4] != 2 || head[5] != 1 || machine != 62 {
         return refuse("ELF file, but not for 64-bit x86");
@@ -443,18 +457,22 @@ fn elf(file: &File, head: &[u8]) -> io::Result<Detected> {
         return refuse("ELF file, but no program: expected an executable kernel");
     }
     if usize::from(size) != 56 || count == 0 || count > PROGRAM_HEADERS_MAX {
-        return Ok(Err(format!(
+        return Ok(ImageKind::invalid(format!(
             "invalid ELF header: {count} program headers of {size} bytes, expected 1 to {PROGRAM_HEADERS_MAX} of 56"
         )));
     }
     let headers = read_at(file, offset, u64::from(size) * u64::from(count))?;
     if headers.len() != usize::from(size) * usize::from(count) {
-        return refuse("truncated: the program headers are beyond the file's end");
+        return refuse_truncated("truncated: the program headers are beyond the file's end");
     }
+    let bytes = file.metadata()?.len();
     let (mut loads, mut pvh) = (false, false);
     for header in headers.chunks_exact(usize::from(size)) {
         let field = |at| u64_at(header, at).unwrap_or(0);
         match u32_at(header, 0).unwrap_or(0) {
+            1 if field(32) > 0 && field(8).saturating_add(field(32)) > bytes => {
+                return Ok(truncated_kernel(field(8).saturating_add(field(32)), bytes));
+            }
             1 => loads = true,
             3 => {
                 return refuse("a program for an operating system (it needs a dynamic loader), not a kernel");
@@ -470,8 +488,8 @@ fn elf(file: &File, head: &[u8]) -> io::Result<Detected> {
     }
     match (loads, pvh) {
         (false, _) => refuse("ELF file without loadable segments"),
-        (true, true) => Ok(Ok("elf-pvh")),
-        (true, false) => Ok(Ok("elf-linux")),
+        (true, true) => Ok(ImageKind::usable("elf-pvh")),
+        (true, false) => Ok(ImageKind::usable("elf-linux")),
     }
 }
 
@@ -646,7 +664,7 @@ mod tests {
                 "cut.qcow2",
                 QCOW2_MAGIC.to_vec(),
                 "invalid",
-                "cannot be used as a disk",
+                "truncated or damaged",
             ),
         ];
         for (name, content, kind, problem) in &cases {
@@ -657,6 +675,19 @@ mod tests {
             let is_disk = ["disk", "iso"].contains(kind) && problem.is_empty();
             let disk_bytes = if is_disk { content.len() as u64 } else { 0 };
             assert_eq!(found.disk_bytes, disk_bytes, "{name}");
+        }
+    }
+
+    #[test]
+    fn a_kernel_that_is_shorter_than_its_headers_say_is_truncated() {
+        let mut linux = bzimage(0x20f, 1);
+        linux[SETUP_SECTORS_AT] = 1;
+        linux[KERNEL_UNITS_AT] = 4;
+        linux.resize(0x400 + 4 * 16, 0);
+        for whole in [linux, elf(2, 62, Some((1, &[1; 64])))] {
+            assert_eq!(detected("a", &whole).problem, "");
+            let cut = detected("a", &whole[..whole.len() - 17]);
+            assert!(cut.is_truncated && cut.problem.contains("truncated"), "{cut:?}");
         }
     }
 

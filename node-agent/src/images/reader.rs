@@ -31,18 +31,28 @@ const BACKING_AT: usize = 8;
 const ENCRYPTION_AT: usize = 32;
 const INCOMPATIBLE_AT: usize = 72;
 const COMPRESSION_AT: usize = 104;
+/// The incompatible feature that makes L2 entries 16 bytes long.
+const EXTENDED_L2: u64 = 1 << 4;
 /// The unsupported bits of the header's incompatible-features field, each with its [`Obstacle`].
 const INCOMPATIBLE: [(u64, Obstacle); 5] = [
     (1, Obstacle::Unclean),
     (1 << 1, Obstacle::Unclean),
     (1 << 2, Obstacle::DataFile),
     (1 << 3, Obstacle::Compression),
-    (1 << 4, Obstacle::ExtendedL2),
+    (EXTENDED_L2, Obstacle::ExtendedL2),
 ];
 /// Maximum number of L1 table entries: 32 MiB, QEMU's limit.
 const TABLE_ENTRIES_MAX: u32 = 4 << 20;
-/// The bits of an L1 entry with the offset of an L2 table; 0 if there is none.
+/// The bits of an L1 or L2 entry with the offset of an L2 table or of data; 0 if there is none.
 const PLACE: u64 = 0x00ff_ffff_ffff_fe00;
+/// Flags of an L2 entry.
+const COMPRESSED: u64 = 1 << 62;
+const READS_AS_ZEROS: u64 = 1;
+/// The unit of the size of compressed data, in bytes.
+const SECTOR: u64 = 512;
+/// Maximum size of the L2 tables that are read to open an image, so that a scan stays quick. With the usual clusters they map
+/// 128 GiB. Copying the disk checks the other tables.
+const L2_READ_BYTES_MAX: u64 = 16 << 20;
 /// Bytes read at once.
 const BLOCK_BYTES: usize = 1 << 20;
 
@@ -119,7 +129,7 @@ impl Disk {
     /// Opens an image; reads only its header and tables.
     ///
     /// # Errors
-    /// The image is damaged, truncated, has an [`Obstacle`], or cannot be read.
+    /// The image is damaged, has an [`Obstacle`], or cannot be read. `UnexpectedEof`: it is truncated.
     pub fn open(file: File) -> io::Result<Self> {
         if raw_disk::read_at(&file, 0, QCOW2_MAGIC.len() as u64)? != QCOW2_MAGIC {
             check_content_fits(&file, file.metadata()?.len())?;
@@ -180,19 +190,26 @@ fn shorter_than_content(needed: u64, has: u64) -> io::Error {
     } else {
         (1 << 20, "MiB")
     };
-    io::Error::other(format!(
-        "the file is truncated: its partition table or file system needs {} {name}, but it has {} {name}; copy it again",
+    truncated(format!(
+        "its partition table or file system needs {} {name}, but it has {} {name}",
         needed.div_ceil(unit),
         has / unit
     ))
 }
 
-fn cut_short() -> io::Error {
-    io::Error::other("the file is truncated or damaged")
+/// The error for a file that lacks its end.
+pub(super) fn truncated(problem: String) -> io::Error {
+    let message = format!("the file is truncated: {problem}; copy it again");
+    io::Error::new(io::ErrorKind::UnexpectedEof, message)
 }
 
-/// Checks that all tables of a qcow2 image are inside the file, and returns the cluster size. The library reads zeros
-/// beyond the end of a truncated file and would produce an empty disk.
+fn cut_short() -> io::Error {
+    let message = "the file is truncated or damaged; copy it again";
+    io::Error::new(io::ErrorKind::UnexpectedEof, message)
+}
+
+/// Checks that the tables of a qcow2 image and their data are inside the file, and returns the cluster size. The library and
+/// QEMU read zeros beyond the end of a truncated file.
 pub(super) fn check_tables(file: &File) -> io::Result<u64> {
     let head = raw_disk::read_at(file, 0, HEAD_BYTES as u64)?;
     let head = <[u8; HEAD_BYTES]>::try_from(head).map_err(|_| cut_short())?;
@@ -210,16 +227,58 @@ pub(super) fn check_tables(file: &File) -> io::Result<u64> {
     }
     let mut table = vec![0; entries as usize * 8];
     file.read_exact_at(&mut table, place)?;
-    for entry in table.chunks_exact(8) {
-        let second = u64::from_be_bytes(entry.try_into().expect("eight bytes")) & PLACE;
-        if second
-            .checked_add(cluster)
-            .is_none_or(|end| second > 0 && end > bytes)
-        {
-            return Err(cut_short());
+    let places = table.chunks_exact(8).map(|entry| first_word(entry) & PLACE);
+    let mut l2_tables: Vec<u64> = places.filter(|place| *place > 0).collect();
+    l2_tables.sort_unstable();
+    if l2_tables.last().is_some_and(|last| last + cluster > bytes) {
+        return Err(cut_short());
+    }
+    let features = raw_disk::read_at(file, INCOMPATIBLE_AT as u64, 8)?;
+    let is_extended = u32_at(VERSION_AT) >= 3 && first_word(&features) & EXTENDED_L2 != 0;
+    let entry_bytes = if is_extended { 16 } else { 8 };
+    // Writers append a table when they first need it, so the last tables map the data at the end of the file.
+    for place in l2_tables
+        .iter()
+        .rev()
+        .take((L2_READ_BYTES_MAX / cluster) as usize)
+    {
+        let table = raw_disk::read_at(file, *place, cluster)?;
+        let ends = table.chunks_exact(entry_bytes);
+        let needed = ends.map(|entry| needed_for(entry, cluster)).max().unwrap_or(0);
+        if needed > bytes {
+            return Err(truncated(format!(
+                "its tables need at least {needed} bytes, but it has {bytes}"
+            )));
         }
     }
     Ok(cluster)
+}
+
+/// The big-endian number at the start of `bytes`; 0 if they are too few.
+fn first_word(bytes: &[u8]) -> u64 {
+    bytes.first_chunk().copied().map_or(0, u64::from_be_bytes)
+}
+
+/// The least size of a file that has the data of an L2 entry. An intact file may end within its last cluster, or within the
+/// last sector of compressed data.
+fn needed_for(entry: &[u8], cluster: u64) -> u64 {
+    let word = first_word(entry);
+    if word & COMPRESSED != 0 {
+        // The offset fills the low bits, and the number of further sectors the rest.
+        let offset_bits = COMPRESSED.ilog2() - (cluster.ilog2() - 8);
+        let offset = word & ((1 << offset_bits) - 1);
+        let further_sectors = (word & (COMPRESSED - 1)) >> offset_bits;
+        return offset.max((offset / SECTOR + further_sectors) * SECTOR) + 1;
+    }
+    // The low half of an extended entry's second word has a bit for each subcluster with data.
+    let has_data = match entry.get(12..) {
+        Some(subclusters) => subclusters.iter().any(|bits| *bits != 0),
+        None => word & READS_AS_ZEROS == 0,
+    };
+    match word & PLACE {
+        place if place > 0 && has_data => place + 1,
+        _ => 0,
+    }
 }
 
 /// `beyond`: see [`Disk::Qcow2`].
@@ -431,6 +490,27 @@ mod tests {
         let whole = fs::read(&image).unwrap();
         assert!(!is_refused(&whole));
         assert!(is_refused(&whole[..whole.len() - MIB]));
+    }
+
+    #[test]
+    fn qcow2_without_the_end_of_its_data_is_refused_when_it_is_opened() {
+        for (words, lost_bytes) in [
+            (&["-O", "qcow2"][..], 64 << 10),
+            (&["-O", "qcow2", "-o", "compat=0.10,cluster_size=4096"], 4096),
+            (&["-O", "qcow2", "-o", "extended_l2=on"], MIB as u64),
+            (&["-O", "qcow2", "-c"], 1024),
+            (&["-O", "qcow2", "-c", "-o", "compression_type=zstd"], 1024),
+        ] {
+            let dir = tempfile::tempdir().unwrap();
+            let Some((_, image)) = converted(dir.path(), words) else {
+                return;
+            };
+            let file = File::options().read(true).write(true).open(image).unwrap();
+            assert!(check_tables(&file).is_ok(), "{words:?}");
+            file.set_len(file.metadata().unwrap().len() - lost_bytes).unwrap();
+            let refusal = check_tables(&file).map_err(|error| error.kind());
+            assert_eq!(refusal, Err(io::ErrorKind::UnexpectedEof), "{words:?}");
+        }
     }
 
     #[test]

@@ -18,7 +18,7 @@ use tokio::sync::mpsc;
 
 use super::digests::{self, Digests, Stamp};
 use super::folder::is_image_name;
-use super::kind::{cut_short_iso, no_image};
+use super::kind::{detect, no_image};
 use crate::host::copy::GuardedWriter;
 use crate::util::files::unless_missing;
 
@@ -73,7 +73,7 @@ pub fn remove_leftovers(dir: &Path, host: &str) -> io::Result<()> {
 /// storage. Returns whether the same file existed already.
 ///
 /// # Errors
-/// `image_unusable`: another file has the name, the size or digest does not match, or it is a truncated ISO image.
+/// `image_unusable`: another file has the name, the size or digest does not match, or the image is truncated.
 /// `cancelled`: the pieces ended early. `internal`: the folder cannot be written to.
 pub fn store(
     dir: &Path,
@@ -108,7 +108,8 @@ pub fn store(
     }
     // Extend the file to its full size, because trailing zeros were not written.
     incoming.file.set_len(incoming.bytes).map_err(failed)?;
-    let cut_short = cut_short_iso(&incoming.file).map_err(failed)?;
+    let kind = detect(&incoming.path, name);
+    let cut_short = kind.is_truncated.then_some(kind.problem);
     if let Some(problem) = cut_short.or(no_image(&incoming.file, name).map_err(failed)?) {
         return Err(unusable(format!("image {name} cannot be used: {problem}")));
     }
@@ -385,6 +386,26 @@ mod tests {
             assert!(remove(dir, name).is_err());
         }
         assert_eq!(names(dir), [""; 0]);
+    }
+
+    #[test]
+    fn a_truncated_disk_is_refused_and_replaces_no_image() {
+        let Some(source) = crate::images::disk::tests::folder("qemu-img convert -O qcow2 disk.raw a.qcow2")
+        else {
+            return;
+        };
+        let dir = tempfile::tempdir().unwrap();
+        for name in ["disk.raw", "a.qcow2"] {
+            let whole = fs::read(source.path().join(name)).unwrap();
+            let upload = |content: &[u8]| put(dir.path(), name, true, vec![piece(content), last(content)]);
+            assert_eq!(upload(&whole), Ok(false), "{name}");
+            assert_eq!(
+                upload(&whole[..whole.len() / 2]),
+                Err(Code::ImageUnusable),
+                "{name}"
+            );
+            assert!(fs::read(dir.path().join(name)).unwrap() == whole, "{name}");
+        }
     }
 
     #[test]

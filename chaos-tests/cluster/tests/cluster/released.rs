@@ -2,6 +2,7 @@
 //!
 //! docs/internals/test-suites.md says where the released programs come from.
 
+mod dry_runs;
 mod inherited_witnesses;
 mod newer_fields;
 mod rollback;

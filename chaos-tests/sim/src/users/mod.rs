@@ -226,9 +226,10 @@ mod tests {
 
     #[test]
     fn every_method_that_changes_the_cluster_is_generated() {
+        // Simulated users have no passwords, because hashing one takes longer than a run.
         let changes = drover_proto::rpc::METHODS
             .iter()
-            .filter(|method| method.is_change);
+            .filter(|method| method.is_change && method.name != "ChangePassword");
         let changing: BTreeSet<_> = changes.map(|method| method.name).chain(STEPS).collect();
         assert_eq!(
             methods().collect::<BTreeSet<_>>(),

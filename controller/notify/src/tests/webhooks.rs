@@ -16,7 +16,8 @@ use super::{
     BODY, Certificate, Duplex, NOW_MS, anonymous, assert_contains, certificate, login, notification, send,
     webhook_target,
 };
-use crate::{SEND_TIMEOUT, Sender};
+use crate::target::WebhookFormat;
+use crate::{SEND_TIMEOUT, Sender, Status, formats};
 
 /// What a server does after its response.
 #[derive(Clone, Copy)]
@@ -140,6 +141,17 @@ async fn json_has_the_documented_keys_and_a_basic_login() {
         }],
     });
     assert_eq!(serde_json::from_str::<Value>(&received.body).unwrap(), expected);
+}
+
+#[test]
+fn json_marks_an_all_clear_in_its_title_and_severity() {
+    let mut all_clear = notification();
+    all_clear.entries[0].status = Status::Ended;
+    let request = formats::request(WebhookFormat::Json, &all_clear);
+    let body: Value = serde_json::from_slice(request.body()).unwrap();
+    assert_eq!(body["title"], "Resolved: Host host3 is down");
+    assert_eq!(body["severity"], "resolved");
+    assert_eq!(body["problems"][0]["severity"], "critical");
 }
 
 #[tokio::test]

@@ -4,4 +4,5 @@
 
 mod compatibility;
 mod durability;
+mod full_disk;
 mod model;

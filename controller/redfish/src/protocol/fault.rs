@@ -5,7 +5,7 @@ use axum::Json;
 use axum::http::header::{RETRY_AFTER, WWW_AUTHENTICATE};
 use axum::http::{HeaderValue, StatusCode};
 use axum::response::{IntoResponse, Response};
-use drover_proto::codes::CODE_KEY;
+use drover_proto::codes::{CODE_KEY, shown_message};
 use drover_proto::{ApiError, Code};
 use serde_json::{Value, json};
 use tonic::{Code as Grpc, Status};
@@ -49,11 +49,12 @@ impl Fault {
         arguments: &[&str],
         text: impl Into<String>,
     ) -> Self {
+        let text: String = text.into();
         Self {
             status,
             id,
             arguments: arguments.iter().copied().map(shortened).collect(),
-            text: text.into(),
+            text: shown_message(&text),
             retry_after_s: 1,
         }
     }

@@ -141,8 +141,8 @@ impl<'a> HostTask<'a> {
         loop {
             let request = ListEventsRequest {
                 after_seq,
-                wait_ms: 0,
                 limit: EVENTS_AT_ONCE,
+                ..ListEventsRequest::default()
             };
             let page = call
                 .api

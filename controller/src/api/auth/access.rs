@@ -20,7 +20,7 @@ use drover_state::levels::CHECKED_CALLERS;
 
 use super::caller::Caller;
 use crate::api::calls::on_leader::Call;
-use crate::api::{Api, Shared};
+use crate::api::{Api, Shared, no_dry_run};
 
 type AccessCheck<'a> = &'a dyn Fn(&State, &Principal<'_>) -> Result<(), ApiError>;
 
@@ -69,6 +69,9 @@ impl Shared {
     /// # Errors
     /// `denied`, `unauthenticated`, or "not found" for an object that is hidden from the caller.
     pub(crate) fn admit<R: Scoped>(&self, caller: &Caller, request: &R::Request) -> Result<Reader, ApiError> {
+        if caller.dry_run.is_some() && !R::METHOD.has_dry_run {
+            return Err(no_dry_run(R::METHOD.name));
+        }
         let kind = caller.identity.kind;
         self.admit_if(caller, R::METHOD.name, &|state, principal| {
             check::<R>(state, kind, principal, request)

@@ -20,6 +20,8 @@ use prost::Message;
 use tonic::metadata::{MetadataMap, MetadataValue};
 use tonic::{Extensions, Request, Status};
 
+use crate::api::calls::dry_run::DryRun;
+
 /// Metadata: the URI of the identity on whose behalf a controller forwards a call.
 pub(crate) const CALLER_KEY: &str = "drover-caller";
 /// Metadata: the call was already forwarded and must not be forwarded again.
@@ -66,6 +68,8 @@ pub(crate) struct Caller {
     pub(crate) operation: Option<String>,
     /// Whether a controller has already forwarded the call.
     pub(crate) forwarded: bool,
+    /// Set if the change is only a dry run. It never travels as metadata, which an older leader would ignore.
+    pub(crate) dry_run: Option<DryRun>,
 }
 
 impl Caller {
@@ -80,6 +84,7 @@ impl Caller {
             if_match: None,
             operation: None,
             forwarded: false,
+            dry_run: None,
         }
     }
 
@@ -261,6 +266,7 @@ fn named(peer: Caller, metadata: &MetadataMap) -> Result<Caller, ApiError> {
         // Users send the operation ID themselves, so `from_request` reads it for every caller.
         operation: None,
         forwarded: true,
+        dry_run: None,
     })
 }
 

@@ -48,8 +48,9 @@ async fn create_session(call: Call, request: LogInRequest) -> Result<CreatedToke
     let (name, password_hash) = match &request.sso {
         Some(sso) => (signed_on(&call, &request.name, sso)?, String::new()),
         None => {
-            let hash = check_password(&call, &request.name, request.password, from).await?;
-            (request.name, hash)
+            let hash = matching_hash(&call, &request.name, request.password, from).await?;
+            let wrong = || ApiError::new(Code::Unauthenticated, "wrong user name or password");
+            (request.name, hash.ok_or_else(wrong)?)
         }
     };
     // From here on the caller is the user, not the controller that sent the request.
@@ -134,8 +135,13 @@ async fn withdraw_roles(call: &Call, sso: &SingleSignOn) -> Result<(), ApiError>
     Ok(())
 }
 
-/// Verifies the user's password and returns its stored hash.
-async fn check_password(call: &Call, name: &str, password: String, from: IpAddr) -> Result<String, ApiError> {
+/// Verifies the user's password and returns its stored hash. `None`: the password is wrong, which delays further attempts.
+pub(super) async fn matching_hash(
+    call: &Call,
+    name: &str,
+    password: String,
+    from: IpAddr,
+) -> Result<Option<String>, ApiError> {
     let attempts = &call.api.memory.log_ins;
     let place = begin(&PENDING, attempts, name, from)?;
     let hash = call.api.consensus.read(|state| {
@@ -147,13 +153,10 @@ async fn check_password(call: &Call, name: &str, password: String, from: IpAddr)
         // Log only known user names, because people sometimes type their password into the name field.
         let user = if hash.is_some() { name } else { "unknown" };
         tracing::warn!(user, %from, "a log-in failed");
-        return Err(ApiError::new(
-            Code::Unauthenticated,
-            "wrong user name or password",
-        ));
+        return Ok(None);
     }
     attempts.succeeded(name, from, Instant::now());
-    Ok(hash.unwrap_or_default())
+    Ok(hash)
 }
 
 #[cfg(test)]

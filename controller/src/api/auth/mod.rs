@@ -12,6 +12,7 @@
 //! | `tokens` | tokens |
 //! | `join_tokens` | tokens for new machines |
 //! | `log_in` | log-ins |
+//! | `own_password` | users change their own passwords |
 //! | `passwords` | hashes passwords |
 //! | `secrets` | makes the secrets of tokens |
 
@@ -19,6 +20,7 @@ pub(super) mod access;
 pub(super) mod caller;
 pub(super) mod join_tokens;
 pub(super) mod log_in;
+pub(super) mod own_password;
 pub(super) mod passwords;
 mod redact;
 mod redact_text;

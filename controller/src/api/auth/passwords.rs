@@ -40,6 +40,20 @@ pub(crate) fn salt(request_id: &str, user: &str) -> [u8; SALT_BYTES] {
         .expect("a hash is longer than a salt")
 }
 
+/// Checks the length of the new password in `field`.
+pub(crate) fn check_length(field: &str, password: &str) -> Result<(), ApiError> {
+    let count = password.chars().count();
+    if PASSWORD_CHARS.contains(&count) {
+        return Ok(());
+    }
+    let message = format!(
+        "the password has {count} characters, expected {} to {}",
+        PASSWORD_CHARS.start(),
+        PASSWORD_CHARS.end()
+    );
+    Err(ApiError::new(Code::InvalidArgument, message).field(field))
+}
+
 /// Hashes a new password. An empty password gives an empty string.
 ///
 /// # Errors
@@ -48,15 +62,7 @@ pub(crate) async fn hash(password: String, salt: [u8; SALT_BYTES]) -> Result<Str
     if password.is_empty() {
         return Ok(password);
     }
-    let count = password.chars().count();
-    if !PASSWORD_CHARS.contains(&count) {
-        let message = format!(
-            "the password has {count} characters, expected {} to {}",
-            PASSWORD_CHARS.start(),
-            PASSWORD_CHARS.end()
-        );
-        return Err(ApiError::new(Code::InvalidArgument, message).field("password"));
-    }
+    check_length("password", &password)?;
     let place = take_place(&PENDING)?;
     let hashed = in_turn(place, move || {
         argon2().hash_password_with_salt(password.as_bytes(), &salt)

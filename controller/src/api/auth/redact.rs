@@ -27,7 +27,7 @@ impl Shared {
     ) -> Result<T, ApiError> {
         if !reader.permissions.may(Role::Viewer, None) {
             let user = reader.caller.audit_name();
-            self.consensus.read(|state| {
+            self.read_for(&reader.caller, |state| {
                 redact_answer(
                     &mut answer,
                     &Visible::new(state, &reader.permissions).for_user(&user),

@@ -44,6 +44,7 @@ pub(crate) async fn change(call: Call, mut request: ChangeUserRequest) -> Result
     let password = request.password.as_mut().map(take);
     let salt = salt(&request.request_id, &request.name);
     request.password_hash = hash(password.unwrap_or_default(), salt).await?;
+    request.replaced_hash.clear();
     let request_id = take(&mut request.request_id);
     call.change(&request_id, Kind::ChangeUser(request)).await
 }

@@ -170,7 +170,7 @@ pub(crate) async fn set_policy(
     }
     let policy = call.change(&request_id, Kind::SetBackupPolicy(request)).await?;
     let consensus = &call.api.consensus;
-    let state = consensus.read(State::clone);
+    let state = call.read_result(State::clone);
     Ok(shown_policy(&state, policy, consensus.now_ms(&state)))
 }
 

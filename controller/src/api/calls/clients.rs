@@ -5,20 +5,23 @@ use drover_notify::SEND_TIMEOUT;
 use drover_proto::ceph::FENCING_TIMEOUT;
 use drover_proto::levels::{of_new_volume, of_vcpus, required_by};
 use drover_proto::rpc::{self, Rpc};
+use drover_proto::unary::Payload;
 use drover_proto::v1::command::Kind;
 use drover_proto::v1::controller_server::Controller;
 use drover_proto::v1::{
     self, AttachDisk, AttachNic, CreateSnapshot, DeleteNetwork, DeleteSnapshot, DeleteVm, DeleteVolume,
     DetachDisk, DetachNic, RequestPostCopy, RestoreVm, SetVmMemory, ShutdownVm, StartVm, StopVm,
 };
+use prost::DecodeError;
 use tonic::{Request, Streaming};
 
+use super::dry_run::{self, EncodedReply};
 use super::levels;
 use super::requests::{Answer, Incoming, Reply};
 use super::shown::{cluster, known_migration};
 use crate::api::Api;
 use crate::api::auth::caller::{Caller, Service};
-use crate::api::auth::{join_tokens, log_in, passwords, secrets, tokens, users};
+use crate::api::auth::{join_tokens, log_in, own_password, passwords, secrets, tokens, users};
 use crate::api::backups;
 use crate::api::backups::stores::STORE_TIME;
 use crate::api::ceph;
@@ -186,6 +189,7 @@ handlers! {
     });
     CreateUser => slow(passwords::TIMEOUT).call(users::create);
     ChangeUser => slow(passwords::TIMEOUT).call(users::change);
+    ChangePassword => slow(passwords::TIMEOUT).call(own_password::change);
     ListQuotas => read_by(|api, _, reader| {
         let sees = |label: &String| reader.permissions.may(v1::Role::Viewer, Some(std::slice::from_ref(label)));
         Ok(v1::ListQuotasResponse { quotas: api.consensus.read(|state| state.quotas_with_usage(sees)) })
@@ -248,9 +252,33 @@ macro_rules! direct_handlers {
 }
 
 direct_handlers! {
+    DryRun => run_dry;
     NoteImport => images::note_import;
     GetScreenshot => screen::screenshot;
     SendKeys => screen::send_keys;
+}
+
+/// Calls the handler of `R` with an encoded request.
+fn handle_encoded<R: Handled>(api: &Api, request: Request<Vec<u8>>) -> Result<EncodedReply<'_>, DecodeError> {
+    let (metadata, extensions, bytes) = request.into_parts();
+    let request = Request::from_parts(metadata, extensions, R::Request::from_wire(&bytes)?);
+    let reply: Reply<'_, R> = Box::pin(R::handle(api, request));
+    Ok(Box::pin(async move { Ok(reply.await?.into_inner().to_wire()) }))
+}
+
+macro_rules! dry_runs {
+    ($($method:ident)*) => {
+        /// The methods that have a dry run, by name.
+        const DRY_RUNS: &[(&str, dry_run::Handler)] = &[$((stringify!($method), handle_encoded::<rpc::$method>),)*];
+    };
+}
+
+drover_proto::dry_run_methods!(dry_runs);
+
+async fn run_dry(api: &Api, request: Request<v1::DryRunRequest>) -> Answer<v1::DryRunResponse> {
+    let method = request.get_ref().method.as_str();
+    let handler = DRY_RUNS.iter().find(|row| row.0 == method).map(|row| row.1);
+    dry_run::run(api, request, handler).await
 }
 
 macro_rules! service {

@@ -7,6 +7,7 @@
 //! | `on_leader` | answers a request, or forwards it to the leader |
 //! | `channels` | connections to controllers and agents |
 //! | `actions` | audits changes that are made outside the replicated state |
+//! | `dry_run` | applies a change to a copy of the state |
 //! | `overload` | bounds the requests in progress |
 //! | `turns` | a queue that is fair to callers |
 //! | `places` | bounds the screens and exports in use |
@@ -16,6 +17,7 @@
 pub(super) mod actions;
 pub(super) mod channels;
 pub(super) mod clients;
+pub(super) mod dry_run;
 pub(super) mod levels;
 pub(super) mod on_leader;
 pub(super) mod overload;

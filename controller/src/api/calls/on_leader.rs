@@ -38,6 +38,7 @@ use tonic::codegen::http::uri::PathAndQuery;
 use tonic::metadata::{AsciiMetadataValue, MetadataMap};
 use tonic::{Code as GrpcCode, Extensions, Request, Response, Status};
 
+use super::dry_run::DryRun;
 use super::side_effects::Collector;
 use crate::api::Shared;
 use crate::api::auth::caller::{Caller, Service};
@@ -70,7 +71,7 @@ pub(crate) struct Call {
 }
 
 impl Call {
-    /// Proposes a command in the caller's name.
+    /// Proposes a command in the caller's name. In a dry run, only finds out its response.
     pub(crate) fn propose<'a>(
         &'a self,
         request_id: &'a str,
@@ -87,6 +88,12 @@ impl Call {
             authorization: self.authorization(&kind),
             ..self.command(request_id, Some(kind))?
         };
+        if let Some(dry_run) = &self.caller.dry_run {
+            return dry_run
+                .apply(self, command)
+                .await
+                .inspect(|response| self.collect(response));
+        }
         let response = drover_state::into_result(self.api.consensus.propose(command).await?)?;
         self.collect(&response);
         // This log line links the request ID to the identifiers that agents and VMMs use in their logs.
@@ -261,9 +268,19 @@ impl<'a> Attempts<'a> {
                         Ok(metadata) => metadata,
                         Err(fault) => return Attempt::Failed(fault),
                     };
-                    let forwarded =
-                        api.forward(self.service, &leader, self.path, encode(), metadata, self.wait);
-                    match forwarded.boxed().await {
+                    let dry_run = self.caller.dry_run.as_ref();
+                    let (path, message) = match dry_run {
+                        Some(_) => DryRun::wrap(self.path, encode()),
+                        None => (self.path, encode()),
+                    };
+                    let forwarded = api.forward(self.service, &leader, path, message, metadata, self.wait);
+                    let answer = forwarded.boxed().await.and_then(|answer| match dry_run {
+                        Some(dry_run) => dry_run
+                            .receive(&answer)
+                            .map_err(|error| unreadable(&leader, &error)),
+                        None => Ok(answer),
+                    });
+                    match answer {
                         Ok(answer) => Attempt::Answered(leader, answer),
                         Err(fault) => Attempt::Failed(fault),
                     }

@@ -20,8 +20,9 @@ use futures_util::future::BoxFuture;
 use prost::Message;
 use tonic::{Request, Response, Status};
 
+use super::dry_run::remove_secrets;
 use super::on_leader::Call;
-use super::shown::{cluster, operation_record};
+use super::shown::{cluster_in, operation_record};
 use super::side_effects::{Collector, pass_on};
 use crate::api::auth::access::{Reader, role_for};
 use crate::api::auth::caller::{Caller, Service};
@@ -72,7 +73,7 @@ impl Changed for Migration {
 
 impl Changed for FirewallPolicy {
     fn from_response(call: &Call, response: CommandResponse) -> Option<Self> {
-        let state = call.api.consensus.read(State::clone);
+        let state = call.read_result(State::clone);
         Some(state.with_firewall_members(response.firewall_policy?))
     }
 }
@@ -80,7 +81,7 @@ impl Changed for FirewallPolicy {
 impl Changed for OperationRecord {
     fn from_response(call: &Call, response: CommandResponse) -> Option<Self> {
         let api = &call.api;
-        api.consensus.read(|state| {
+        call.read_result(|state| {
             Some(operation_record(
                 api,
                 state,
@@ -92,7 +93,7 @@ impl Changed for OperationRecord {
 
 impl Changed for Cluster {
     fn from_response(call: &Call, _: CommandResponse) -> Option<Self> {
-        Some(cluster(&call.api, true))
+        Some(cluster_in(&call.api, || call.read_result(State::clone), true))
     }
 }
 
@@ -175,9 +176,13 @@ impl<'a, R: Scoped> Incoming<'a, R> {
 
     /// Handles a read whose response depends on the caller's permissions.
     pub(crate) fn read_by(
-        self,
+        mut self,
         look: impl Fn(&Shared, &R::Request, &Reader) -> Result<R::Response, ApiError> + Copy + Send + Sync + 'a,
     ) -> Reply<'a, R> {
+        // A REST handler may read before the change of its dry run.
+        if let Some(caller) = self.request.extensions_mut().get_mut::<Caller>() {
+            caller.dry_run = None;
+        }
         if R::allows_stale(self.request.get_ref()) {
             return Box::pin(async move {
                 let (shared, message) = (&self.api.shared, self.request.get_ref());
@@ -277,7 +282,11 @@ impl<'a, R: Scoped> Incoming<'a, R> {
             let admitted = move |mut call: Call, message: R::Request| async move {
                 let collector = R::METHOD.is_change.then(Collector::default);
                 call.side_effects.clone_from(&collector);
+                let is_dry_run = call.is_dry_run();
                 let completed = move |mut answer: Result<R::Response, ApiError>| {
+                    if is_dry_run && let Ok(response) = &mut answer {
+                        remove_secrets(response);
+                    }
                     let list = answer.as_mut().ok().and_then(R::side_effects);
                     if let (Some(list), Some(collector)) = (list, collector) {
                         *list = collector.take();
@@ -344,10 +353,9 @@ pub(crate) async fn check_admission<Req>(
 
 fn admit(call: &Call, demand: Demand) -> BoxFuture<'_, Result<Turn, ApiError>> {
     let state = || call.api.consensus.read(State::clone);
-    Box::pin(async move {
-        call.api
-            .admission
-            .admit(&call.caller.audit_name(), demand, state)
-            .await
-    })
+    let admission = match call.is_dry_run() {
+        true => &call.api.dry_run_admission,
+        false => &call.api.admission,
+    };
+    Box::pin(async move { admission.admit(&call.caller.audit_name(), demand, state).await })
 }

@@ -55,6 +55,7 @@ pub(crate) fn events(
     };
     let visible = Visible::new(state, permissions);
     let events = state.events_after(request.after_seq, usize::MAX);
+    let events = events.filter(|event| request.subject.is_empty() || event.subject == request.subject);
     let events = events.filter(|event| visible.has_event(event)).take(limit);
     let first = state.events_after(0, 1).next();
     ListEventsResponse {
@@ -66,24 +67,19 @@ pub(crate) fn events(
 
 /// Builds the cluster status. With `with_spare`, also runs the slow check for spare failover capacity.
 pub(crate) fn cluster(api: &Shared, with_spare: bool) -> Cluster {
+    cluster_in(api, || api.consensus.read(State::clone), with_spare)
+}
+
+/// Like [`cluster`], from the state that `copy` returns. A copy avoids holding the state lock.
+pub(super) fn cluster_in(api: &Shared, copy: impl FnOnce() -> State, with_spare: bool) -> Cluster {
     let status = api.consensus.status();
-    let (settings, policy, copy, recovery, renews_certificates) = api.consensus.read(|state| {
-        (
-            *state.settings(),
-            state.policy(),
-            with_spare.then(|| state.clone()),
-            state.recovery().cloned(),
-            state.authority().is_some(),
-        )
-    });
-    // Compute on a copy, to avoid holding the state lock.
-    let no_spare = copy.as_ref().and_then(drover_state::admission::missing_capacity);
-    let feature_level = api.consensus.read(drover_state::State::feature_level);
+    let state = &copy();
+    let checked = with_spare.then_some(state);
+    let no_spare = checked.and_then(drover_state::admission::missing_capacity);
+    let feature_level = state.feature_level();
     let memory = api.consensus.is_leader().then_some(&*api.memory);
-    let availability = api
-        .consensus
-        .read(|state| availability(state, &status.members, memory));
-    let staying_down = copy.as_ref().map_or_else(Vec::new, |state| {
+    let availability = availability(state, &status.members, memory);
+    let staying_down = checked.map_or_else(Vec::new, |state| {
         drover_state::vms_staying_down(state, &availability.blocks_failover)
     });
     Cluster {
@@ -93,25 +89,25 @@ pub(crate) fn cluster(api: &Shared, with_spare: bool) -> Cluster {
         id: api.cluster.clone(),
         leader: status.leader.map(|leader| leader.name).unwrap_or_default(),
         members: status.members,
-        settings: Some(settings),
+        settings: Some(*state.settings()),
         term: status.term,
         applied: status.applied,
         answered_by: api.consensus.me().name.clone(),
-        policy: Some(policy),
-        recovery: recovery.map(|recovery| Recovery {
+        policy: Some(state.policy()),
+        recovery: state.recovery().cloned().map(|recovery| Recovery {
             highest: Vec::new(),
             ..recovery
         }),
-        awaited_confirmation: api.consensus.read(State::awaited_confirmation),
+        awaited_confirmation: state.awaited_confirmation(),
         no_spare,
         staying_down,
         availability: Some(availability),
-        no_failover: copy.as_ref().and_then(drover_state::vms_without_failover),
-        shutdown: api.consensus.read(drover_state::cluster_shutdown::progress),
+        no_failover: checked.and_then(drover_state::vms_without_failover),
+        shutdown: drover_state::cluster_shutdown::progress(state),
         spare_known: with_spare,
         ca_until_s: api.consensus.certificates().ca_s,
-        renews_certificates,
-        no_state_backup: api.consensus.read(State::missing_cluster_backup),
+        renews_certificates: state.authority().is_some(),
+        no_state_backup: state.missing_cluster_backup(),
         side_effects: Vec::new(),
     }
 }

@@ -19,6 +19,7 @@ use drover_state::levels::CEPH_ON_HOSTS;
 use tokio::time::timeout;
 
 use self::task::{call_agent, with_planner};
+use crate::api::calls::dry_run::no_dry_run;
 use crate::api::calls::on_leader::Call;
 use crate::api::calls::requests::Changed;
 use crate::api::calls::shown::not_found;
@@ -193,6 +194,11 @@ pub(super) async fn remove_host(call: Call, mut request: RemoveHostRequest) -> R
     });
     let mut checked = Ok(());
     if let Some(record) = &gating {
+        if call.is_dry_run() {
+            return Err(no_dry_run(
+                "the removal of a host with Ceph daemons, which must ask Ceph,",
+            ));
+        }
         let osds = removal_checks::osds_lost_with(record, host);
         let reading = read_for_removal(&call, record, &osds).await;
         checked = reading.and_then(|reading| removal_checks::check_host(record, &reading, host));

@@ -48,7 +48,7 @@ pub(crate) async fn start(
     call.linearize().await?;
     let (api, state) = (&call.api, call.api.consensus.read(State::clone));
     // A client that resumes its own run has been silent, which would pause the run again.
-    if let Some(client) = &asked.client {
+    if let Some(client) = asked.client.as_ref().filter(|_| !call.is_dry_run()) {
         note_client(api, &client.id);
     }
     call.change(&request_id, start_command(api, &state, asked)).await

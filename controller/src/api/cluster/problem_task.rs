@@ -81,6 +81,7 @@ fn sources(consensus: &Consensus, state: &State, memory: Option<&LeaderMemory>) 
             .then(|| machine_of(state, &members, &member.name, Some(&member.addr))),
         certificate_until_s: member.certificate_until_s,
         is_too_old: memory.is_some() && consensus.is_too_old(member.id),
+        disk_space: consensus.disk_space(member.id),
         clock_skew_ms: skews_ms.get(&member.id).copied().unwrap_or(0),
     };
     let silent_witness = |witness: &WitnessHealth| {

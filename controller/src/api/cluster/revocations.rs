@@ -26,6 +26,10 @@ pub(crate) async fn revoke(call: Call, asked: RevokeCertificatesRequest) -> Resu
     let subject = command.subject.clone();
     call.propose(&asked.request_id, Kind::RevokeCertificates(command))
         .await?;
+    if call.is_dry_run() {
+        let entry = call.read_result(|state| state.revocations().get(&subject).cloned());
+        return Ok(entry.unwrap_or_default());
+    }
     Ok(await_end_of(&call.api, &subject).await.unwrap_or_default())
 }
 

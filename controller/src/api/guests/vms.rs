@@ -11,7 +11,6 @@ use drover_state::levels::OWN_HOST_RESTARTS;
 use drover_state::{State, cloud_input, with_field_of_request};
 use drover_views::vm_state_word;
 
-use crate::api::Shared;
 use crate::api::auth::access::Reader;
 use crate::api::auth::visible::Visible;
 use crate::api::calls::on_leader::Call;
@@ -19,6 +18,7 @@ use crate::api::calls::requests::check_admission;
 use crate::api::calls::shown::not_found;
 use crate::api::cluster::admission;
 use crate::api::storage::images::check_boot_images;
+use crate::api::{Shared, contains_ignoring_case};
 
 /// Creates a VM after validating its boot images and cloud-init data.
 pub(crate) async fn create(call: Call, mut request: CreateVmRequest) -> Result<Vm, ApiError> {
@@ -117,7 +117,7 @@ fn is_asked_for(request: &ListVmsRequest, vm: &Vm, state: VmState) -> bool {
     let contains = |text: &String| {
         let addresses = spec.nics.iter().map(|nic| &nic.ip);
         let mut texts = std::iter::once(&spec.name).chain(&spec.labels).chain(addresses);
-        texts.any(|part| part.contains(text.as_str()))
+        texts.any(|part| contains_ignoring_case(part, text))
     };
     let ListVmsRequest { label, search, .. } = request;
     request

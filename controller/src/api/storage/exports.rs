@@ -9,6 +9,7 @@ use drover_proto::v1::{LookAtExportRequest, Volume};
 use drover_proto::{ApiError, Code};
 use tokio::time::timeout;
 
+use crate::api::calls::dry_run::no_dry_run;
 use crate::api::calls::on_leader::Call;
 use crate::api::guests::console::{VmLocation, agent, agent_answer};
 
@@ -28,6 +29,9 @@ pub(crate) async fn probe_nbd_export(
         return Ok(Some(volume));
     }
     let export = drover_state::export("volume.export", &volume.export)?.to_string();
+    if call.is_dry_run() {
+        return Err(no_dry_run("a volume on an NBD export, which a host must probe,").field("volume.export"));
+    }
     let field = |code, message: String| ApiError::new(code, message).field("volume.export");
     let mut refused = field(
         Code::NoHostFits,

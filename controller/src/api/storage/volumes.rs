@@ -15,7 +15,7 @@ use super::images::wait_for_digest;
 use crate::api::auth::access::Reader;
 use crate::api::auth::visible::Visible;
 use crate::api::calls::on_leader::Call;
-use crate::api::{Shared, limit_of};
+use crate::api::{Shared, contains_ignoring_case, limit_of};
 
 /// How long a resize waits for a host to test the new size, normally milliseconds. Shorter than the clients' timeouts.
 pub(crate) const GROWTH_WAIT: Duration = Duration::from_millis(1_500);
@@ -54,7 +54,8 @@ pub(crate) fn list(
 fn volume_matches(request: &ListVolumesRequest, volume: &Volume) -> bool {
     let mut names = [&volume.name, &volume.pool].into_iter().chain(&volume.vms);
     request.pool.as_ref().is_none_or(|pool| volume.pool == *pool)
-        && (request.search.as_ref()).is_none_or(|search| names.any(|name| name.contains(search)))
+        && (request.search.as_ref())
+            .is_none_or(|search| names.any(|name| contains_ignoring_case(name, search)))
 }
 
 /// The volume with the progress of its import or move. A migration reports the combined progress of all its disks.
@@ -101,6 +102,14 @@ pub(crate) async fn resize(call: Call, request: ResizeVolumeRequest) -> Result<V
     } = request;
     let command = Kind::ResizeVolume(ResizeVolume { name, size_bytes });
     let asked: Volume = call.change(&request_id, command).await?;
+    if call.is_dry_run() {
+        // No host tests the size, so this is the answer after a successful test.
+        return Ok(Volume {
+            size_bytes,
+            growth: None,
+            ..asked
+        });
+    }
     let deadline = Instant::now() + GROWTH_WAIT;
     let mut changed = call.api.consensus.changed();
     while asked.size_bytes < size_bytes && Instant::now() < deadline {

@@ -1,6 +1,7 @@
 //! The planner, the record and the messages together, under a simulated clock.
 
 mod any_order;
+mod interruptions;
 mod rules;
 
 use std::collections::{BTreeMap, BTreeSet};

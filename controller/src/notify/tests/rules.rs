@@ -161,6 +161,30 @@ fn a_silence_holds_back_a_problem_until_it_expires() {
 }
 
 #[test]
+fn the_silence_of_a_rack_holds_back_the_effects_of_its_hosts() {
+    let mut world = World::new();
+    world.silence("rack/r1", 2 * HOUR);
+    world.begin("domain_lost", "rack/r1");
+    world.begin("host_down", "host/host1").caused_by = "domain_lost rack/r1".into();
+    world.begin("vm_unknown", "vm/web").caused_by = "host_down host/host1".into();
+    world.fail_over("host1", 2);
+    assert_eq!(world.after(HOUR), NOTHING);
+    assert_eq!(
+        world.after(2 * HOUR),
+        ["Began rack/r1, Began host/host1, Began vm/web"]
+    );
+}
+
+#[test]
+fn only_a_target_with_new_settings_gets_the_open_problems_again() {
+    let mut world = with_dead_host();
+    world.change_url("ops", "https://hooks.example.com/drover", false);
+    assert_eq!(world.after(HOUR), NOTHING);
+    world.change_url("ops", "https://hooks.example.com/other", false);
+    assert_eq!(world.after(HOUR), ["Began host/host1"]);
+}
+
+#[test]
 fn a_new_target_gets_the_current_problems_and_nothing_older() {
     let mut world = with_dead_host();
     world.begin("backup_failed", "vm/db");

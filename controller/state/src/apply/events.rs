@@ -9,13 +9,14 @@ use drover_proto::v1::Event;
 use super::{Effect, Tx};
 use crate::levels::{ID_COUNTER, TYPED_REASONS};
 use crate::limits::EVENTS_MAX;
+use crate::notifications::EventKind;
 use crate::vms::uuid::uuid_of;
 
 impl Tx<'_> {
     /// Adds an event, unless its kind is too new for the cluster's feature level.
-    pub(super) fn event(&mut self, kind: &str, subject: String, message: impl Into<Text>) {
-        if self.state.feature_level >= ID_COUNTER || is_from_level_4(kind) {
-            self.proposed_event(kind, subject, message);
+    pub(super) fn event(&mut self, kind: EventKind, subject: String, message: impl Into<Text>) {
+        if self.state.feature_level >= ID_COUNTER || is_from_level_4(kind.name()) {
+            self.proposed_event(kind.name(), subject, message);
         }
     }
 
@@ -41,15 +42,15 @@ impl Tx<'_> {
         self.effects.push(Effect::Event(event));
     }
 
-    pub(super) fn vm_event(&mut self, kind: &str, vm: &str, message: impl Into<Text>) {
+    pub(super) fn vm_event(&mut self, kind: EventKind, vm: &str, message: impl Into<Text>) {
         self.event(kind, format!("vm/{vm}"), message);
     }
 
-    pub(super) fn host_event(&mut self, kind: &str, host: &str, message: String) {
+    pub(super) fn host_event(&mut self, kind: EventKind, host: &str, message: String) {
         self.event(kind, format!("host/{host}"), message);
     }
 
-    pub(super) fn cluster_event(&mut self, kind: &str, message: String) {
+    pub(super) fn cluster_event(&mut self, kind: EventKind, message: String) {
         self.event(kind, format!("cluster/{}", self.state.cluster_id), message);
     }
 }

@@ -11,6 +11,7 @@ mod access;
 mod backups;
 mod ceph;
 mod cluster;
+mod dry_run;
 mod events;
 mod hosts;
 mod ids;
@@ -25,6 +26,7 @@ mod storage;
 mod trash;
 mod vms;
 
+pub use dry_run::{Trial, dry_run};
 pub use hosts::bmc::{PowerChange, PowerOrder, power_orders};
 pub use hosts::bmc_checks::{BmcAccess, bmc_access};
 pub use hosts::bmc_identity::{changed_bmc_system, check_bmc_identity};
@@ -124,10 +126,12 @@ fn apply_one(state: &mut State, command: &Command) -> (CommandResponse, Vec<Effe
         Ok(None) => tx.authorize(command),
         Err(fault) => Err(fault),
     };
+    let mut changes = None;
     // Authorization failures are not stored, so that the caller can retry with new credentials.
     let response = match admitted {
         Ok(()) => {
-            let before = tx.state_before(command.caller.starts_with("user/"));
+            let is_of_user = command.caller.starts_with("user/");
+            let before = tx.state_before(is_of_user || access::grants_access(command.kind.as_ref()));
             let facts = own_host::ClusterFacts::before(tx.state, command.kind.as_ref());
             let mut response = tx
                 .check_unchanged(command)
@@ -138,7 +142,12 @@ fn apply_one(state: &mut State, command: &Command) -> (CommandResponse, Vec<Effe
             tx.update_gateways(command.kind.as_ref());
             tx.update_own_host_vms(&facts, &mut response);
             if let Some(before) = before.filter(|_| response.error.is_none()) {
-                tx.note_user_effects(&before, command, &mut response);
+                if is_of_user {
+                    tx.note_user_effects(&before, command, &mut response);
+                }
+                if let Some(kind) = &command.kind {
+                    changes = crate::audit::changes(&before, tx.state, kind);
+                }
             }
             tx.state.last_id += ids_taken.get();
             remember(tx.state, command, &response);
@@ -146,7 +155,7 @@ fn apply_one(state: &mut State, command: &Command) -> (CommandResponse, Vec<Effe
         }
         Err(fault) => refusal(&fault),
     };
-    tx.record_audit(command, &response);
+    tx.record_audit(command, &response, changes);
     (response, tx.effects)
 }
 

@@ -18,7 +18,11 @@ impl<'a> FormerLimits<'a> {
     /// Builds the periods in one pass over the events.
     pub fn of(state: &'a State) -> Self {
         let mut changes: BTreeMap<&str, Vec<u64>> = BTreeMap::new();
-        for event in state.events.values().filter(|event| event.kind == LIMIT_EVENT) {
+        for event in state
+            .events
+            .values()
+            .filter(|event| event.kind == LIMIT_EVENT.name())
+        {
             if let Some(host) = event.subject.strip_prefix("host/") {
                 changes.entry(host).or_default().push(event.time_ms);
             }

@@ -12,13 +12,15 @@
 
 use drover_proto::v1::{DrainPhase, Migration, MigrationOptions, MigrationPhase};
 
+use crate::event_kind;
 use crate::hosts::drain_phase;
 use crate::levels::MIGRATION_POLICIES;
 use crate::migrations::preflight::Preflight;
+use crate::notifications::EventKind;
 use crate::state::{State, is_committed, is_ended};
 
 /// The kind of the event that records a change of a host's limit.
-pub(crate) const LIMIT_EVENT: &str = "host.bandwidth";
+pub(crate) const LIMIT_EVENT: EventKind = event_kind!("host.bandwidth");
 
 /// The host's limit in MiB/s, if it has one.
 pub(crate) fn host_limit(state: &State, host: &str) -> Option<u64> {

@@ -9,6 +9,7 @@
 //!
 //! See docs/internals/notifications.md.
 
+mod event_kinds;
 pub(crate) mod silences;
 pub(crate) mod targets;
 
@@ -16,6 +17,7 @@ use drover_proto::v1::{
     AnnouncedItem, NoticeDelivery, NoticeItem, NotifyFailure, RecordDelivery, Severity, StoredNotices,
 };
 
+pub use self::event_kinds::{EventKind, Notified};
 use crate::limits::HOSTS_MAX;
 use crate::state::State;
 pub use crate::state::notices::{PAST_ITEMS_MAX, key_of};

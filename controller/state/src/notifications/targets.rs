@@ -4,7 +4,7 @@
 //! sends a test message before it proposes a target. No response, event or error here contains a secret.
 
 use drover_proto::v1::{
-    NotifyCredentials, NotifyFormat, NotifyTarget, NotifyTargetStatus, SetNotifyTargetRequest,
+    NotifyCredentials, NotifyFormat, NotifyTarget, NotifyTargetStatus, SetNotifyTargetRequest, Severity,
     StoredNotifyTarget,
 };
 use drover_proto::{ApiError, Code};
@@ -43,6 +43,20 @@ impl State {
     /// Whether the leader tests `changed`, the result of `request`, before it is stored.
     pub fn needs_notify_test(&self, request: &SetNotifyTargetRequest, changed: &StoredNotifyTarget) -> bool {
         !request.skip_test && !self.changes_only_severity(changed)
+    }
+
+    /// Whether `changed` has the settings and the credentials of an existing target.
+    pub(crate) fn has_notify_target(&self, changed: &StoredNotifyTarget) -> bool {
+        let settings = |stored: &StoredNotifyTarget| {
+            let mut target = with_defaults(stored.target.clone().unwrap_or_default());
+            if target.severity() == Severity::Unspecified {
+                target.set_severity(Severity::Warning);
+            }
+            target
+        };
+        let new = settings(changed);
+        let known = self.notify_targets.get(&new.name);
+        known.is_some_and(|known| settings(known) == new && known.credentials == changed.credentials)
     }
 
     /// Whether `changed` is an existing target with another severity, and with nothing else that its server would notice.

@@ -32,6 +32,7 @@ pub fn action_and_subject(kind: &Kind) -> (&'static str, String) {
         Kind::CreateToken(of) if of.token.as_ref().is_some_and(|token| token.session) => {
             ("LogIn", kind.subject())
         }
+        Kind::ChangeUser(of) if !of.replaced_hash.is_empty() => ("ChangePassword", kind.subject()),
         Kind::NoteAction(NoteAction {
             action: Some(action), ..
         }) => match action {

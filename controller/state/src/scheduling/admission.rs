@@ -29,7 +29,7 @@ pub fn restart_order(vm: &Vm) -> (u8, Reverse<u64>) {
 const NAMED_MAX: usize = 8;
 
 /// Host failures to simulate: the policy's number, or 1 if there is none.
-fn tolerated_failures(state: &State) -> u32 {
+pub(super) fn tolerated_failures(state: &State) -> u32 {
     state.policy().failures_to_tolerate.max(1)
 }
 
@@ -175,7 +175,7 @@ pub(crate) fn enforce(state: &State, no_spare: Option<Reason>, when: &str) -> Re
 }
 
 /// Starts the VM in a simulated state, if a host fits.
-fn simulate_start(state: &mut State, spec: &VmSpec) {
+pub(super) fn simulate_start(state: &mut State, spec: &VmSpec) {
     let Ok(host) = placement::select_host(state, spec, Purpose::Start) else {
         return;
     };
@@ -248,6 +248,11 @@ fn missing_with(state: &State, specs: &[&VmSpec]) -> Option<Reason> {
     if !state.policy().enforce {
         return None;
     }
+    missing_capacity(&with_starts(state, specs))
+}
+
+/// The state after the drains in progress, and after the waiting VMs and `specs` have started.
+pub(super) fn with_starts(state: &State, specs: &[&VmSpec]) -> State {
     let mut later = state.clone();
     simulate_drains(&mut later, None);
     let waiting = state.waiting_vms().filter(|vm| !vm.deleting).map(spec_of);
@@ -255,7 +260,7 @@ fn missing_with(state: &State, specs: &[&VmSpec]) -> Option<Reason> {
     for spec in others.chain(specs.iter().copied()) {
         simulate_start(&mut later, spec);
     }
-    missing_capacity(&later)
+    later
 }
 
 pub(crate) fn check(policy: Option<&Policy>) -> Result<Policy, ApiError> {

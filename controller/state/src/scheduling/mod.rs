@@ -14,6 +14,7 @@ pub mod drain_steps;
 pub(crate) mod drain_waits;
 pub(crate) mod failover;
 pub mod fencing;
+pub(crate) mod headroom;
 pub(crate) mod leaving;
 pub mod placement;
 pub mod start_queue;

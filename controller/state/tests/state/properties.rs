@@ -1071,6 +1071,25 @@ proptest! {
     }
 
     #[test]
+    fn dry_run_gives_the_real_result_and_changes_nothing(steps in prop::collection::vec(step(), 1..40)) {
+        let mut state = cluster();
+        let raise = Kind::RaiseFeatureLevel(RaiseFeatureLevel { level: FEATURE_LEVEL });
+        into_result(apply(&mut state, &command(0, String::new(), raise)).0).unwrap();
+        for (at, step) in (1..).zip(&steps) {
+            let command = command(at, format!("r{at}"), resolve(&state, step));
+            let before = state.encode();
+            let trial = drover_state::dry_run(&state, &command);
+            prop_assert!(state.encode() == before, "the dry run changed the state");
+            let essentials = state.encode_essentials();
+            prop_assert_eq!(trial.response, apply(&mut state, &command).0);
+            prop_assert!(trial.state == state, "the dry run has another result");
+            if trial.audit.and_then(|record| record.changes).is_some_and(|changes| changes.unchanged) {
+                prop_assert!(state.encode_essentials() == essentials, "the audit log denies a change: {:?}", command);
+            }
+        }
+    }
+
+    #[test]
     fn replicas_are_equal_with_and_without_a_snapshot_between(
         steps in prop::collection::vec(step(), 1..80),
         cut in any::<prop::sample::Index>(),

@@ -4,20 +4,17 @@ use axum::http::{Method, StatusCode};
 use drover_proto::v1::controller_client::ControllerClient;
 use drover_proto::v1::{ListVmsRequest, Role};
 use drover_state::State;
-use drover_state::levels::LAST_ADMIN;
+use drover_state::levels::FEATURE_LEVEL;
 use serde_json::{Value, json};
 use tonic::transport::{Certificate, ClientTlsConfig, Endpoint};
 
 use super::files::status_without_body;
-use crate::support::http::{Http, PASSWORD, token_of};
+use crate::support::http::{Http, PASSWORD, Reply, token_of};
 use crate::support::{Cluster, name, patient, soon, until};
 
 #[tokio::test(flavor = "multi_thread")]
 async fn last_admin_cannot_lock_itself_out_by_rest_or_redfish() {
-    let cluster = Cluster::start(1, &patient()).await;
-    let admin = Http::with_role(&cluster, 0, Role::Admin).await;
-    let has_level = || (cluster.node(0).read(State::feature_level) >= LAST_ADMIN).then_some(());
-    until("the feature level", has_level).await;
+    let (_cluster, admin) = with_admin().await;
     let users = admin.get("/users?consistent=true").await.done();
     let name = users["items"][0]["name"].as_str().unwrap();
     let user = format!("/api/v1/users/{name}");
@@ -39,6 +36,93 @@ async fn last_admin_cannot_lock_itself_out_by_rest_or_redfish() {
     let bob = json!({"name": "bob", "roles": [{"role": "admin"}], "password": PASSWORD});
     admin.post("/users", bob).await.done();
     admin.delete(&format!("/users/{name}")).await.done();
+}
+
+/// A cluster at the newest feature level, and its administrator.
+async fn with_admin() -> (Cluster, Http) {
+    let cluster = Cluster::start(1, &patient()).await;
+    let admin = Http::with_role(&cluster, 0, Role::Admin).await;
+    let has_level = || (cluster.node(0).read(State::feature_level) >= FEATURE_LEVEL).then_some(());
+    until("the feature level", has_level).await;
+    (cluster, admin)
+}
+
+async fn browser_of_ada(cluster: &Cluster, password: &str) -> Http {
+    let anonymous = Http::anonymous(cluster, 0);
+    let credentials = json!({"user": "ada", "password": password});
+    let reply = anonymous.post("/session", credentials).await;
+    reply.done();
+    let cookie = reply.headers["set-cookie"].to_str().unwrap();
+    let (session, _) = cookie.split_once(';').unwrap();
+    anonymous
+        .and("cookie", session)
+        .and("sec-fetch-site", "same-origin")
+}
+
+async fn change_password(http: &Http, current: &str, new: &str) -> Reply {
+    let change = json!({"current_password": current, "new_password": new});
+    http.post("/session/password", change).await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn viewer_of_a_team_changes_its_own_password() {
+    const NEW: &str = "staple the other horse";
+    let (cluster, admin) = with_admin().await;
+    let ada = json!({"name": "ada", "roles": [{"role": "viewer", "vms": "team=web"}], "password": PASSWORD});
+    admin.post("/users", ada).await.done();
+    let token = admin.post("/tokens", json!({"user": "ada"})).await.done();
+    let program = Http::with_token(&cluster, 0, token["text"].as_str().unwrap()).await;
+    let own = browser_of_ada(&cluster, PASSWORD).await;
+    let other = browser_of_ada(&cluster, PASSWORD).await;
+
+    let wrong = change_password(&own, "a wrong password", NEW).await;
+    assert_eq!(wrong.refusal(400).1, "current_password");
+    let empty = change_password(&own, PASSWORD, "").await;
+    assert_eq!(empty.refusal(400).1, "new_password");
+    let retried = own.and("idempotency-key", "change-1");
+    for _ in 0..2 {
+        assert_eq!(
+            change_password(&retried, PASSWORD, NEW).await.done()["name"],
+            "ada"
+        );
+    }
+
+    let audit = admin.get("/audit?limit=1").await.done();
+    assert_eq!(audit["items"][0]["action"], "ChangePassword");
+    assert!(!audit.to_string().contains("argon2"), "{audit}");
+    own.get("/session").await.done();
+    program.get("/session").await.done();
+    assert_eq!(other.get("/session").await.status, StatusCode::UNAUTHORIZED);
+    browser_of_ada(&cluster, NEW).await;
+    let old = json!({"user": "ada", "password": PASSWORD});
+    Http::anonymous(&cluster, 0)
+        .post("/session", old)
+        .await
+        .refusal(401);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn token_neither_guesses_a_password_nor_sets_a_first_one() {
+    let (cluster, admin) = with_admin().await;
+    let script = json!({"name": "script", "roles": [{"role": "viewer"}]});
+    admin.post("/users", script).await.done();
+    let token = admin.post("/tokens", json!({"user": "script"})).await.done();
+    let program = Http::with_token(&cluster, 0, token["text"].as_str().unwrap()).await;
+    assert_eq!(
+        change_password(&program, "", PASSWORD).await.refusal(403).0,
+        "denied"
+    );
+
+    let guess = async || change_password(&admin, "a wrong password", PASSWORD).await;
+    let delayed = soon("a delay after wrong passwords", async {
+        loop {
+            let reply = guess().await;
+            if reply.status != StatusCode::BAD_REQUEST {
+                return reply;
+            }
+        }
+    });
+    assert_eq!(delayed.await.refusal(429).0, "too_many_attempts");
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -20,7 +20,10 @@ async fn console_resumes_at_another_controller_after_the_first_stops() {
     let program = Http::with_role(&cluster, serving, Role::Operator).await;
     guest.write(1, b"login: ");
     let mut socket = open(&program, "/vms/web/console").await.unwrap();
-    assert_eq!(until(&mut socket, "login: ").await, "{\"offset\": 0}login: ");
+    assert_eq!(
+        until(&mut socket, "login: ").await,
+        "{\"offset\": 0, \"epoch\": 1}login: "
+    );
 
     let ended = async { while let Some(Ok(_)) = socket.next().await {} };
     tokio::join!(cluster.stop(serving), soon("the socket's end", ended));
@@ -29,7 +32,7 @@ async fn console_resumes_at_another_controller_after_the_first_stops() {
     resumed.send(Message::Text("root\n".into())).await.unwrap();
     assert_eq!(
         until(&mut resumed, "root\n").await,
-        "{\"offset\": 7}missed root\n"
+        "{\"offset\": 7, \"epoch\": 1}missed root\n"
     );
 }
 
@@ -54,7 +57,7 @@ async fn console_survives_leader_loss_and_closes_with_its_vm_or_token() {
     guest.write(1, b"login: ");
     let mut socket = open(&program, "/vms/web/console").await.unwrap();
     let tail = until(&mut socket, "login: ").await;
-    let begins = format!("{{\"offset\": {}}}.", 70_007 - (64 << 10));
+    let begins = format!("{{\"offset\": {}, \"epoch\": 1}}.", 70_007 - (64 << 10));
     assert!(tail.starts_with(&begins), "{}", &tail[..40]);
     socket.send(Message::Binary(b"root\n"[..].into())).await.unwrap();
     assert_eq!(
@@ -70,7 +73,10 @@ async fn console_survives_leader_loss_and_closes_with_its_vm_or_token() {
     assert_eq!(until(&mut socket, "ls\n").await, "ls\n");
 
     let mut again = open(&program, "/vms/web/console?offset=70007").await.unwrap();
-    assert_eq!(until(&mut again, "ls\n").await, "{\"offset\": 70007}root\n# ls\n");
+    assert_eq!(
+        until(&mut again, "ls\n").await,
+        "{\"offset\": 70007, \"epoch\": 1}root\n# ls\n"
+    );
 
     program.post("/vms/web/stop", json!({})).await.done();
     assert!(report(&mut host1, "host1", "web", 1, VmState::Stopped).await);
@@ -82,7 +88,13 @@ async fn console_survives_leader_loss_and_closes_with_its_vm_or_token() {
     assert!(report(&mut host1, "host1", "web", 2, VmState::Running).await);
     guest.write(2, b"boot");
     let restarted = until(&mut again, "boot").await;
-    assert_eq!(restarted, "{\"offset\": 0}boot", "output begins anew");
+    assert_eq!(
+        restarted, "{\"offset\": 0, \"epoch\": 2}boot",
+        "output begins anew"
+    );
+    // This reader has missed the restart, and its offset exists in the new output too.
+    let mut late = open(&program, "/vms/web/console?offset=2&epoch=1").await.unwrap();
+    assert_eq!(until(&mut late, "boot").await, restarted);
 
     let token = program.get("/session").await.done()["token"]["id"].clone();
     let request = v1::RevokeTokenRequest {

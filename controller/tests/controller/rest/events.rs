@@ -102,3 +102,52 @@ async fn stream_interrupted_before_its_first_event_resumes_without_loss() {
     let mut stream = follow(&resuming, "").await.into_body().into_data_stream();
     until_kind(&mut stream, "user.created").await;
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn events_and_audit_records_are_listed_by_subject() {
+    let cluster = Cluster::start(1, &patient()).await;
+    host(&cluster, 0, "host1", "127.0.0.1:1").await;
+    let admin = Http::with_role(&cluster, 0, Role::Admin).await;
+    for name in ["web", "db"] {
+        admin
+            .post("/vms", json!({"name": name, "kernel": "probe"}))
+            .await
+            .done();
+    }
+    for query in ["", "&after=0", "&limit=1"] {
+        let page = admin.get(&format!("/events?subject=vm/web{query}")).await.done();
+        let events = page["items"].as_array().unwrap();
+        assert!(
+            !events.is_empty() && events.iter().all(|event| event["subject"] == "vm/web"),
+            "{page}"
+        );
+    }
+
+    let mut stream = follow(&admin, "?subject=vm/web")
+        .await
+        .into_body()
+        .into_data_stream();
+    for name in ["db", "web", "web"] {
+        admin
+            .patch(&format!("/vms/{name}"), json!({"restart": "never"}))
+            .await
+            .done();
+    }
+    let seq = until_kind(&mut stream, "vm.availability").await;
+    let streamed = admin
+        .get(&format!("/events?after={}&limit=1", seq - 1))
+        .await
+        .done();
+    assert_eq!(streamed["items"][0]["subject"], "vm/web");
+
+    let records = admin.get("/audit?subject=vm/web").await.done()["items"].take();
+    let change = json!({"subject": "vm/web", "field": "restart", "old": "auto", "new": "never"});
+    assert_eq!(records[1]["changes"], json!([change]));
+    assert_eq!(
+        [&records[0]["unchanged"], &records[1]["unchanged"]],
+        [true, false]
+    );
+    let viewer = Http::with_role(&cluster, 0, Role::Viewer).await;
+    viewer.get("/events").await.done();
+    assert_eq!(viewer.get("/audit").await.refusal(403).0, "denied");
+}

@@ -10,6 +10,7 @@ mod connect;
 mod console;
 mod cut_off;
 mod display;
+mod dry_runs;
 mod events;
 mod files;
 mod guest;

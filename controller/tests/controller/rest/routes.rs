@@ -21,7 +21,9 @@ use crate::support::http::{Http, Reply};
 use crate::support::{Cluster, name, patient, until};
 
 /// RPCs for users that need no route, each with its reason.
-const WITHOUT_ROUTE: [&str; 8] = [
+const WITHOUT_ROUTE: [&str; 9] = [
+    // The routes below `/dry-run` use it only to reach the leader.
+    rpc::DryRun::METHOD.name,
     // Steps of `ctl ceph join`, which needs root on the host, and of `ctl cluster validate`.
     rpc::JoinCeph::METHOD.name,
     rpc::CheckCephFencing::METHOD.name,
@@ -819,6 +821,9 @@ async fn access(program: &mut Program) {
     let wrong = json!({"user": "ada", "password": "wrong"});
     let reply = program.call("POST /session", &[], wrong).await;
     assert_eq!(reply.refusal(401).0, "unauthenticated");
+    let short = json!({"current_password": "wrong", "new_password": "short"});
+    let reply = program.call("POST /session/password", &[], short).await;
+    assert_eq!(reply.refusal(400).1, "new_password");
     program.used.insert("DELETE /session".to_owned());
     let audit = program.read("GET /audit?limit=1", &[]).await;
     assert_eq!(audit["items"].as_array().unwrap().len(), 1);

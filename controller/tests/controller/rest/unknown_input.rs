@@ -78,6 +78,18 @@ async fn deletion_with_unknown_parameter_deletes_nothing() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn refusal_of_a_huge_key_is_one_bounded_line() {
+    let cluster = Cluster::start(1, &patient()).await;
+    let admin = Http::with_role(&cluster, 0, Role::Admin).await;
+    let key = format!("a\n{}", "k".repeat(250_000));
+    let reply = admin.post("/vms", json!({key: true})).await;
+    assert!(reply.text.len() < 6_000, "{}", reply.text.len());
+    let (code, field) = reply.refusal(400);
+    assert_eq!(code, "invalid_argument");
+    assert!(field.starts_with("a\\nk"), "{field}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn routes_outside_the_api_ignore_unknown_parameters() {
     let cluster = Cluster::start(1, &patient()).await;
     let anonymous = Http::anonymous(&cluster, 0);

@@ -28,7 +28,7 @@ async fn volumes_are_searched_and_paged() {
 
     for (filter, expected) in [
         ("search=v", json!(["v1", "v2", "v3"])),
-        ("search=fas", json!(["v2", "w"])),
+        ("search=Fas", json!(["v2", "w"])),
         ("search=hop", json!(["v3"])),
         ("search=v&pool=default", json!(["v1", "v3"])),
     ] {

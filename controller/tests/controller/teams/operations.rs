@@ -70,6 +70,11 @@ impl Tour {
             ListBackupPolicies SetBackupPolicy DeleteBackupPolicy
             ListUsers CreateUser ChangeUser DeleteUser LogIn ListAudit CreateJoinToken
         }
+        // This method names no object, and needs the caller's password.
+        self.called.insert("ChangePassword");
+        self.teams
+            .refused::<rpc::ChangePassword>(v1::ChangePasswordRequest::default())
+            .await;
         // The only credential for this method is a join token.
         self.called.insert("JoinCluster");
         self.teams
@@ -106,6 +111,20 @@ impl Tour {
         lists! { self:
             ListPortForwards ListPortForwardsRequest { allow_stale: true } => "forwards: []";
         }
+        self.called.insert("DryRun");
+        let stop = |name: &str| {
+            let request = drover_proto::unary::Payload::to_wire(&message!(StopVmRequest { name }));
+            message!(DryRunRequest {
+                method: "StopVm",
+                request
+            })
+        };
+        let teams = &self.teams;
+        Box::pin(teams.ada::<rpc::DryRun>(stop("web"))).await.unwrap();
+        // The refusal must be that of the change itself, which the tour checks too.
+        let dry = super::call::<rpc::DryRun>(&teams.ada, Some(&teams.token), stop(OTHER)).await;
+        let real = Box::pin(teams.ada::<rpc::StopVm>(message!(StopVmRequest { name: OTHER }))).await;
+        assert_eq!(dry.unwrap_err(), real.unwrap_err());
     }
 
     async fn loads(&mut self) {

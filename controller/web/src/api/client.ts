@@ -4,6 +4,7 @@ import { signal } from "@preact/signals";
 
 import { backoffMs } from "../lib/backoff";
 import { filled, withQuery } from "../lib/path";
+import { MAY_NEED_REWORDING, rewordRemedies } from "../lib/remedies";
 import { ApiError, cancelled, errorFrom, unreachable } from "./errors";
 import {
   BASE,
@@ -225,7 +226,8 @@ function isTimeout({ reason }: AbortSignal): boolean {
 
 function parse(text: string): unknown {
   try {
-    return text === "" ? null : JSON.parse(text);
+    // A reviver makes the parsing of a long list several times slower.
+    return text === "" ? null : JSON.parse(text, MAY_NEED_REWORDING.test(text) ? rewordRemedies : undefined);
   } catch {
     return null;
   }

@@ -23,6 +23,12 @@ export interface ConsoleListener {
   state: (state: ConsoleState) => void;
 }
 
+/** The position of the next output. Controllers of version 0.3 send no epoch. */
+interface Position {
+  offset: number;
+  epoch?: number;
+}
+
 /** RFC 6455 close codes after which the client does not reconnect. */
 const NORMAL = 1000;
 const SERVER_ERROR = 1011;
@@ -47,14 +53,15 @@ export class ConsoleConnection {
     this.close();
     this.isClosed = false;
     this.listener.state({ state: "connecting" });
-    const path = withQuery(at`/api/v1/vms/${this.vm}/console`, { offset: this.offset.next });
+    const { next: offset, epoch } = this.offset;
+    const path = withQuery(at`/api/v1/vms/${this.vm}/console`, { offset, epoch });
     const socket = new WebSocket(path);
     this.socket = socket;
     socket.binaryType = "arraybuffer";
     socket.onopen = () => this.listener.state({ state: "open" });
     socket.onmessage = ({ data }: MessageEvent<string | ArrayBuffer>) => {
       this.failures = 0;
-      if (typeof data === "string") this.announce((JSON.parse(data) as { offset: number }).offset);
+      if (typeof data === "string") this.announce(JSON.parse(data) as Position);
       else this.take(new Uint8Array(data));
     };
     socket.onclose = ({ code, reason }) => {
@@ -88,8 +95,8 @@ export class ConsoleConnection {
     this.listener.output(data);
   }
 
-  private announce(next: number): void {
-    const jump = this.offset.announce(next);
+  private announce({ offset: next, epoch }: Position): void {
+    const jump = this.offset.announce(next, epoch);
     if (jump.kind === "lost") this.listener.note(`${count(jump.bytes)} bytes of output were dropped`);
     if (jump.kind !== "restarted") return;
     this.listener.note(`${this.vm} was restarted`);

@@ -1,5 +1,6 @@
 // Request errors, with the cluster's message if there is one.
 
+import { inFormWords } from "../lib/field-names";
 import type { Reason } from "./types";
 
 export class ApiError extends Error {
@@ -40,11 +41,12 @@ export function errorFrom(status: number, body: unknown): ApiError {
     status === 413
       ? "A proxy refused the request as too large; raise its limit (client_max_body_size in nginx)"
       : `The controller answered with status ${status}`;
+  const [message, field] = [text(error.message), text(error.field)];
   return new ApiError(
-    text(error.message) ?? fallback,
+    message === null ? fallback : inFormWords(message, field),
     text(error.code) ?? "internal",
     status,
-    text(error.field),
+    field,
     text(error.request_id),
   );
 }

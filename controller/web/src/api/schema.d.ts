@@ -50,16 +50,24 @@ export interface paths {
         };
         get?: never;
         put?: never;
-        /** Create a backup policy */
+        /**
+         * Create a backup policy
+         * @description Dry run: `POST /api/v1/dry-run/backup-policies/{policy}`.
+         */
         post: operations["create_backup_policy"];
         /**
          * Delete a backup policy
          * @description Existing backups are kept.
+         *
+         *     Dry run: `DELETE /api/v1/dry-run/backup-policies/{policy}`.
          */
         delete: operations["delete_backup_policy"];
         options?: never;
         head?: never;
-        /** Change, pause or resume a backup policy */
+        /**
+         * Change, pause or resume a backup policy
+         * @description Dry run: `PATCH /api/v1/dry-run/backup-policies/{policy}`.
+         */
         patch: operations["change_backup_policy"];
         trace?: never;
     };
@@ -124,6 +132,8 @@ export interface paths {
         /**
          * Remove a backup store from the cluster
          * @description The store's contents are kept. The request is refused while a policy or an operation uses the store.
+         *
+         *     Dry run: `DELETE /api/v1/dry-run/backup-stores/{store}`.
          */
         delete: operations["remove_backup_store"];
         options?: never;
@@ -408,7 +418,10 @@ export interface paths {
         delete?: never;
         options?: never;
         head?: never;
-        /** Change the placement policy */
+        /**
+         * Change the placement policy
+         * @description Dry run: `PATCH /api/v1/dry-run/cluster/policy`.
+         */
         patch: operations["change_policy"];
         trace?: never;
     };
@@ -446,7 +459,10 @@ export interface paths {
         delete?: never;
         options?: never;
         head?: never;
-        /** Change the lease, the witnesses, the automatic fence, the start delay, the trash, the migration policy or teams' images */
+        /**
+         * Change the lease, the witnesses, the automatic fence, the start delay, the trash, the migration policy or teams' images
+         * @description Dry run: `PATCH /api/v1/dry-run/cluster/settings`.
+         */
         patch: operations["change_settings"];
         trace?: never;
     };
@@ -463,6 +479,8 @@ export interface paths {
          * Shut all guests down, the lowest priority first
          * @description The request returns immediately. The machines can be powered off when the cluster's `shutdown.phase` is `stopped`.
          *     The same VMs start again after the hosts have rebooted.
+         *
+         *     Dry run: `POST /api/v1/dry-run/cluster/shutdown`.
          */
         post: operations["shutdown_cluster"];
         delete?: never;
@@ -480,7 +498,10 @@ export interface paths {
         };
         get?: never;
         put?: never;
-        /** End a cluster shutdown without rebooting the hosts, and start its VMs again */
+        /**
+         * End a cluster shutdown without rebooting the hosts, and start its VMs again
+         * @description Dry run: `POST /api/v1/dry-run/cluster/start`.
+         */
         post: operations["start_cluster"];
         delete?: never;
         options?: never;
@@ -558,6 +579,8 @@ export interface paths {
         /**
          * Delete all entries of the trash with their data
          * @description A team deletes only its own entries.
+         *
+         *     Dry run: `POST /api/v1/dry-run/empty-trash`.
          */
         post: operations["empty_trash"];
         delete?: never;
@@ -615,7 +638,10 @@ export interface paths {
         /** List the firewall policies */
         get: operations["list_firewall_policies"];
         put?: never;
-        /** Create a firewall policy */
+        /**
+         * Create a firewall policy
+         * @description Dry run: `POST /api/v1/dry-run/firewall-policies`.
+         */
         post: operations["create_firewall_policy"];
         delete?: never;
         options?: never;
@@ -637,7 +663,10 @@ export interface paths {
         get: operations["get_firewall_policy"];
         put?: never;
         post?: never;
-        /** Delete a firewall policy */
+        /**
+         * Delete a firewall policy
+         * @description Dry run: `DELETE /api/v1/dry-run/firewall-policies/{firewall}`.
+         */
         delete: operations["delete_firewall_policy"];
         options?: never;
         head?: never;
@@ -659,6 +688,8 @@ export interface paths {
         /**
          * Replace the selector and all rules of a firewall policy
          * @description Existing connections that the new rules do not allow are dropped.
+         *
+         *     Dry run: `POST /api/v1/dry-run/firewall-policies/{firewall}/replace`.
          */
         post: operations["replace_firewall_policy"];
         delete?: never;
@@ -732,11 +763,17 @@ export interface paths {
         get: operations["get_host"];
         put?: never;
         post?: never;
-        /** Remove a host that has no VMs from the cluster permanently */
+        /**
+         * Remove a host that has no VMs from the cluster permanently
+         * @description Dry run: `DELETE /api/v1/dry-run/hosts/{host}`.
+         */
         delete: operations["remove_host"];
         options?: never;
         head?: never;
-        /** Change the labels of a host */
+        /**
+         * Change the labels of a host
+         * @description Dry run: `PATCH /api/v1/dry-run/hosts/{host}`.
+         */
         patch: operations["change_host"];
         trace?: never;
     };
@@ -752,7 +789,10 @@ export interface paths {
         };
         get?: never;
         put?: never;
-        /** Abort a drain; migrated VMs stay on their new hosts */
+        /**
+         * Abort a drain; migrated VMs stay on their new hosts
+         * @description Dry run: `POST /api/v1/dry-run/hosts/{host}/abort-drain`.
+         */
         post: operations["abort_drain"];
         delete?: never;
         options?: never;
@@ -800,7 +840,10 @@ export interface paths {
         delete?: never;
         options?: never;
         head?: never;
-        /** Change the bridges that a host offers */
+        /**
+         * Change the bridges that a host offers
+         * @description Dry run: `PATCH /api/v1/dry-run/hosts/{host}/bridges`.
+         */
         patch: operations["change_host_bridges"];
         trace?: never;
     };
@@ -889,6 +932,8 @@ export interface paths {
         /**
          * Confirm that a lost host is off, so that its VMs may start elsewhere
          * @description If the host is not off, its VMs run twice and corrupt their disks.
+         *
+         *     Dry run: `POST /api/v1/dry-run/hosts/{host}/confirm-off`.
          */
         post: operations["confirm_host_off"];
         delete?: never;
@@ -909,7 +954,10 @@ export interface paths {
         };
         get?: never;
         put?: never;
-        /** Cordon a host: place no new VMs on it */
+        /**
+         * Cordon a host: place no new VMs on it
+         * @description Dry run: `POST /api/v1/dry-run/hosts/{host}/cordon`.
+         */
         post: operations["cordon_host"];
         delete?: never;
         options?: never;
@@ -932,6 +980,8 @@ export interface paths {
         /**
          * Migrate all VMs away from a host
          * @description The request returns immediately. The host is safe to reboot when its `drain.phase` is `empty`.
+         *
+         *     Dry run: `POST /api/v1/dry-run/hosts/{host}/drain`.
          */
         post: operations["drain_host"];
         delete?: never;
@@ -976,6 +1026,8 @@ export interface paths {
          * Fence an unreachable host, so that its highly available VMs start elsewhere
          * @description Guests with a lease pause and restart on other hosts; the others keep running. The host's `fenced_ms` is set until the
          *     host is down or reachable again.
+         *
+         *     Dry run: `POST /api/v1/dry-run/hosts/{host}/fence`.
          */
         post: operations["fence_host"];
         delete?: never;
@@ -1019,6 +1071,8 @@ export interface paths {
         /**
          * Set the migration bandwidth limit of a host
          * @description The limit also applies to migrations that have begun.
+         *
+         *     Dry run: `POST /api/v1/dry-run/hosts/{host}/migration-bandwidth`.
          */
         post: operations["set_host_bandwidth"];
         delete?: never;
@@ -1039,7 +1093,10 @@ export interface paths {
         };
         get?: never;
         put?: never;
-        /** End the quarantine of a host */
+        /**
+         * End the quarantine of a host
+         * @description Dry run: `POST /api/v1/dry-run/hosts/{host}/release`.
+         */
         post: operations["release_host"];
         delete?: never;
         options?: never;
@@ -1059,7 +1116,10 @@ export interface paths {
         };
         get?: never;
         put?: never;
-        /** Uncordon a drained host, and migrate its VMs back */
+        /**
+         * Uncordon a drained host, and migrate its VMs back
+         * @description Dry run: `POST /api/v1/dry-run/hosts/{host}/restore`.
+         */
         post: operations["restore_host"];
         delete?: never;
         options?: never;
@@ -1079,7 +1139,10 @@ export interface paths {
         };
         get?: never;
         put?: never;
-        /** Uncordon a host: allow new VMs on it again */
+        /**
+         * Uncordon a host: allow new VMs on it again
+         * @description Dry run: `POST /api/v1/dry-run/hosts/{host}/uncordon`.
+         */
         post: operations["uncordon_host"];
         delete?: never;
         options?: never;
@@ -1170,6 +1233,8 @@ export interface paths {
         /**
          * Create a token with which a new machine joins the cluster
          * @description The secret `text` is returned only once. Pass it to `ctl join` on the new machine.
+         *
+         *     Dry run: `POST /api/v1/dry-run/join-tokens`.
          */
         post: operations["create_join_token"];
         delete?: never;
@@ -1230,6 +1295,8 @@ export interface paths {
         /**
          * Abort the maintenance run
          * @description A host that the run has drained stays cordoned. An installation that has begun continues.
+         *
+         *     Dry run: `POST /api/v1/dry-run/maintenance/abort`.
          */
         post: operations["abort_maintenance"];
         delete?: never;
@@ -1250,6 +1317,8 @@ export interface paths {
         /**
          * Pause the maintenance run
          * @description No further drain, installation or reboot begins. Steps that have begun continue.
+         *
+         *     Dry run: `POST /api/v1/dry-run/maintenance/pause`.
          */
         post: operations["pause_maintenance"];
         delete?: never;
@@ -1270,6 +1339,8 @@ export interface paths {
         /**
          * Resume the paused maintenance run
          * @description Its failed steps are repeated.
+         *
+         *     Dry run: `POST /api/v1/dry-run/maintenance/resume`.
          */
         post: operations["resume_maintenance"];
         delete?: never;
@@ -1295,6 +1366,8 @@ export interface paths {
          * Start a maintenance run that updates the hosts
          * @description Each host that needs it is drained, installs its distribution's updates, and reboots if that is needed. The run continues
          *     without the caller. There is one run at a time.
+         *
+         *     Dry run: `POST /api/v1/dry-run/maintenance/runs`.
          */
         post: operations["start_maintenance"];
         delete?: never;
@@ -1336,11 +1409,15 @@ export interface paths {
         /**
          * Set the schedule of maintenance runs
          * @description A scheduled run skips the hosts that somebody has cordoned, and drains no host after its window.
+         *
+         *     Dry run: `POST /api/v1/dry-run/maintenance/schedule`.
          */
         post: operations["set_maintenance_schedule"];
         /**
          * Remove the schedule of maintenance runs
          * @description A run that has started continues.
+         *
+         *     Dry run: `DELETE /api/v1/dry-run/maintenance/schedule`.
          */
         delete: operations["delete_maintenance_schedule"];
         options?: never;
@@ -1361,6 +1438,8 @@ export interface paths {
         /**
          * Migrate a running VM to another host
          * @description The request returns immediately; `GET /migrations/{id}` shows the progress.
+         *
+         *     Dry run: `POST /api/v1/dry-run/migrations`.
          */
         post: operations["migrate_vm"];
         delete?: never;
@@ -1401,7 +1480,10 @@ export interface paths {
         };
         get?: never;
         put?: never;
-        /** Cancel a migration; the VM stays on the source host */
+        /**
+         * Cancel a migration; the VM stays on the source host
+         * @description Dry run: `POST /api/v1/dry-run/migrations/{id}/cancel`.
+         */
         post: operations["cancel_migration"];
         delete?: never;
         options?: never;
@@ -1421,7 +1503,10 @@ export interface paths {
         };
         get?: never;
         put?: never;
-        /** Switch a migration that allows post-copy to post-copy now */
+        /**
+         * Switch a migration that allows post-copy to post-copy now
+         * @description Dry run: `POST /api/v1/dry-run/migrations/{id}/postcopy`.
+         */
         post: operations["continue_by_postcopy"];
         delete?: never;
         options?: never;
@@ -1462,7 +1547,10 @@ export interface paths {
         /** List the networks */
         get: operations["list_networks"];
         put?: never;
-        /** Create a network */
+        /**
+         * Create a network
+         * @description Dry run: `POST /api/v1/dry-run/networks`.
+         */
         post: operations["create_network"];
         delete?: never;
         options?: never;
@@ -1484,11 +1572,17 @@ export interface paths {
         get: operations["get_network"];
         put?: never;
         post?: never;
-        /** Delete a network */
+        /**
+         * Delete a network
+         * @description Dry run: `DELETE /api/v1/dry-run/networks/{network}`.
+         */
         delete: operations["delete_network"];
         options?: never;
         head?: never;
-        /** Change a network */
+        /**
+         * Change a network
+         * @description Dry run: `PATCH /api/v1/dry-run/networks/{network}`.
+         */
         patch: operations["change_network"];
         trace?: never;
     };
@@ -1504,7 +1598,10 @@ export interface paths {
         };
         get?: never;
         put?: never;
-        /** Forward a port of a NAT network's gateway host to a VM */
+        /**
+         * Forward a port of a NAT network's gateway host to a VM
+         * @description Dry run: `POST /api/v1/dry-run/networks/{network}/forwards`.
+         */
         post: operations["add_port_forward"];
         delete?: never;
         options?: never;
@@ -1529,7 +1626,10 @@ export interface paths {
         get?: never;
         put?: never;
         post?: never;
-        /** Remove a port forward, and end its connections */
+        /**
+         * Remove a port forward, and end its connections
+         * @description Dry run: `DELETE /api/v1/dry-run/networks/{network}/forwards/{protocol}/{port}`.
+         */
         delete: operations["remove_port_forward"];
         options?: never;
         head?: never;
@@ -1571,7 +1671,10 @@ export interface paths {
          *     nothing is stored.
          */
         post: operations["add_notify_target"];
-        /** Remove a notification target */
+        /**
+         * Remove a notification target
+         * @description Dry run: `DELETE /api/v1/dry-run/notify-targets/{target}`.
+         */
         delete: operations["remove_notify_target"];
         options?: never;
         head?: never;
@@ -1640,6 +1743,8 @@ export interface paths {
          * Begin an operation whose steps are further requests
          * @description Requests with its ID in the header `Drover-Operation` belong to it. The objects that they create are removed if the
          *     operation fails, is cancelled, or is not renewed in time.
+         *
+         *     Dry run: `POST /api/v1/dry-run/operations`.
          */
         post: operations["begin_operation"];
         delete?: never;
@@ -1683,6 +1788,8 @@ export interface paths {
         /**
          * Cancel an operation
          * @description The request returns immediately; the state is `undoing` until the operation has removed what it has created.
+         *
+         *     Dry run: `POST /api/v1/dry-run/operations/{id}/cancel`.
          */
         post: operations["cancel_operation"];
         delete?: never;
@@ -1706,6 +1813,8 @@ export interface paths {
         /**
          * End an operation that a client has begun
          * @description Only the user who began the operation may end it. The request changes nothing if the operation is no longer running.
+         *
+         *     Dry run: `POST /api/v1/dry-run/operations/{id}/end`.
          */
         post: operations["end_operation"];
         delete?: never;
@@ -1750,6 +1859,8 @@ export interface paths {
         /**
          * Add a pool on Ceph
          * @description Hosts offer the pool once they have reached Ceph; see the list of pools.
+         *
+         *     Dry run: `POST /api/v1/dry-run/pools`.
          */
         post: operations["add_pool"];
         delete?: never;
@@ -1774,6 +1885,8 @@ export interface paths {
         /**
          * Remove a pool on Ceph
          * @description The pool must have no volumes.
+         *
+         *     Dry run: `DELETE /api/v1/dry-run/pools/{pool}`.
          */
         delete: operations["remove_pool"];
         options?: never;
@@ -1863,6 +1976,8 @@ export interface paths {
         /**
          * Publish a template, image or network to teams
          * @description The teams can read all data on the disks of a template, and in an image.
+         *
+         *     Dry run: `POST /api/v1/dry-run/publications`.
          */
         post: operations["publish"];
         delete?: never;
@@ -1889,6 +2004,8 @@ export interface paths {
         /**
          * Withdraw a publication
          * @description The answer has the teams that remain. Existing clones, volumes and NICs stay.
+         *
+         *     Dry run: `DELETE /api/v1/dry-run/publications/{kind}/{object}`.
          */
         delete: operations["withdraw_publication"];
         options?: never;
@@ -1912,6 +2029,8 @@ export interface paths {
         /**
          * Create a quota or change its limits
          * @description A limit below the current usage only prevents growth.
+         *
+         *     Dry run: `POST /api/v1/dry-run/quotas`.
          */
         post: operations["set_quota"];
         delete?: never;
@@ -1933,7 +2052,10 @@ export interface paths {
         get?: never;
         put?: never;
         post?: never;
-        /** Delete a quota */
+        /**
+         * Delete a quota
+         * @description Dry run: `DELETE /api/v1/dry-run/quotas/{label}`.
+         */
         delete: operations["delete_quota"];
         options?: never;
         head?: never;
@@ -1953,6 +2075,8 @@ export interface paths {
         /**
          * Revoke certificates
          * @description This cannot be undone. It is refused if a controller or a host uses one of the certificates.
+         *
+         *     Dry run: `POST /api/v1/dry-run/revocations`.
          */
         post: operations["revoke_certificates"];
         delete?: never;
@@ -1983,6 +2107,26 @@ export interface paths {
         patch?: never;
         trace?: never;
     };
+    "/api/v1/session/password": {
+        parameters: {
+            query?: never;
+            header?: never;
+            path?: never;
+            cookie?: never;
+        };
+        get?: never;
+        put?: never;
+        /**
+         * Change the caller's own password
+         * @description The caller's other sessions end, and its tokens stay valid. A wrong current password counts as a failed log-in.
+         */
+        post: operations["change_password"];
+        delete?: never;
+        options?: never;
+        head?: never;
+        patch?: never;
+        trace?: never;
+    };
     "/api/v1/silences": {
         parameters: {
             query?: never;
@@ -1996,9 +2140,14 @@ export interface paths {
         /**
          * Silence the problems of a subject
          * @description They stay in the list of problems, but are not sent.
+         *
+         *     Dry run: `POST /api/v1/dry-run/silences`.
          */
         post: operations["set_silence"];
-        /** End the silences of a subject */
+        /**
+         * End the silences of a subject
+         * @description Dry run: `DELETE /api/v1/dry-run/silences`.
+         */
         delete: operations["delete_silences"];
         options?: never;
         head?: never;
@@ -2035,7 +2184,10 @@ export interface paths {
         get?: never;
         put?: never;
         post?: never;
-        /** Delete a snapshot */
+        /**
+         * Delete a snapshot
+         * @description Dry run: `DELETE /api/v1/dry-run/snapshots/{id}`.
+         */
         delete: operations["delete_snapshot"];
         options?: never;
         head?: never;
@@ -2057,6 +2209,8 @@ export interface paths {
         /**
          * Move a snapshot to another pool
          * @description The request returns immediately; `GET /operations/{id}` shows the progress.
+         *
+         *     Dry run: `POST /api/v1/dry-run/snapshots/{id}/move`.
          */
         post: operations["move_snapshot"];
         delete?: never;
@@ -2081,6 +2235,8 @@ export interface paths {
          * Restore a snapshot, in place or as a new VM
          * @description With a snapshot of memory the VM starts. With `disks_only`, or a snapshot of only disks, it stays stopped, and a new VM
          *     gets new addresses. A restore that fails before the VM has started changes no disk, and deletes its new VM.
+         *
+         *     Dry run: `POST /api/v1/dry-run/snapshots/{id}/restore`.
          */
         post: operations["restore_snapshot"];
         delete?: never;
@@ -2102,6 +2258,8 @@ export interface paths {
         /**
          * Create a token for a program
          * @description The secret `text` is returned only once. The program sends it in the header `Authorization: Bearer TEXT`.
+         *
+         *     Dry run: `POST /api/v1/dry-run/tokens`.
          */
         post: operations["create_token"];
         delete?: never;
@@ -2123,7 +2281,10 @@ export interface paths {
         get?: never;
         put?: never;
         post?: never;
-        /** Revoke a token, or end a session */
+        /**
+         * Revoke a token, or end a session
+         * @description Dry run: `DELETE /api/v1/dry-run/tokens/{id}`.
+         */
         delete: operations["revoke_token"];
         options?: never;
         head?: never;
@@ -2166,6 +2327,8 @@ export interface paths {
         /**
          * Delete an entry of the trash with its data
          * @description A name instead of an ID deletes all entries with that name.
+         *
+         *     Dry run: `DELETE /api/v1/dry-run/trash/{entry}`.
          */
         delete: operations["delete_trash_entry"];
         options?: never;
@@ -2189,6 +2352,8 @@ export interface paths {
          * Restore an entry of the trash
          * @description A VM comes back stopped, with its deleted volumes. A replaced disk changes places with its volume's current data.
          *     A name instead of an ID means the newest VM with that name, or else the newest entry.
+         *
+         *     Dry run: `POST /api/v1/dry-run/trash/{entry}/restore`.
          */
         post: operations["restore_from_trash"];
         delete?: never;
@@ -2207,7 +2372,10 @@ export interface paths {
         /** List the users */
         get: operations["list_users"];
         put?: never;
-        /** Create a user */
+        /**
+         * Create a user
+         * @description Dry run: `POST /api/v1/dry-run/users`.
+         */
         post: operations["create_user"];
         delete?: never;
         options?: never;
@@ -2229,11 +2397,17 @@ export interface paths {
         get: operations["get_user"];
         put?: never;
         post?: never;
-        /** Delete a user and the user's tokens */
+        /**
+         * Delete a user and the user's tokens
+         * @description Dry run: `DELETE /api/v1/dry-run/users/{user}`.
+         */
         delete: operations["delete_user"];
         options?: never;
         head?: never;
-        /** Change a user's roles or password, or disable the user */
+        /**
+         * Change a user's roles or password, or disable the user
+         * @description Dry run: `PATCH /api/v1/dry-run/users/{user}`.
+         */
         patch: operations["change_user"];
         trace?: never;
     };
@@ -2247,7 +2421,10 @@ export interface paths {
         /** List the VMs */
         get: operations["list_vms"];
         put?: never;
-        /** Create a VM, and optionally start it */
+        /**
+         * Create a VM, and optionally start it
+         * @description Dry run: `POST /api/v1/dry-run/vms`.
+         */
         post: operations["create_vm"];
         delete?: never;
         options?: never;
@@ -2272,6 +2449,8 @@ export interface paths {
         /**
          * Stop a VM, and move it to the trash
          * @description Its volumes and snapshots remain; `left_behind` lists them.
+         *
+         *     Dry run: `DELETE /api/v1/dry-run/vms/{vm}`.
          */
         delete: operations["delete_vm"];
         options?: never;
@@ -2279,6 +2458,8 @@ export interface paths {
         /**
          * Change a VM
          * @description All changes are applied, or none.
+         *
+         *     Dry run: `PATCH /api/v1/dry-run/vms/{vm}`.
          */
         patch: operations["change_vm"];
         trace?: never;
@@ -2298,6 +2479,8 @@ export interface paths {
         /**
          * Back up a running or stopped VM
          * @description The request returns immediately; `GET /operations/{id}` shows the progress.
+         *
+         *     Dry run: `POST /api/v1/dry-run/vms/{vm}/backups`.
          */
         post: operations["create_vm_backup"];
         delete?: never;
@@ -2447,6 +2630,8 @@ export interface paths {
         /**
          * Clone a VM
          * @description The request returns immediately; `GET /operations/{id}` shows the progress.
+         *
+         *     Dry run: `POST /api/v1/dry-run/vms/{vm}/clone`.
          */
         post: operations["clone_vm"];
         delete?: never;
@@ -2467,9 +2652,9 @@ export interface paths {
         };
         /**
          * Open the serial console of a VM
-         * @description The connection becomes a WebSocket. Binary frames carry output and input. A text frame `{"offset": N}` gives the
-         *     offset of the next output byte; it is sent at the beginning, after a gap, and after a restart of the VM. To resume
-         *     after an interruption, connect with the `offset` that you have reached.
+         * @description The connection becomes a WebSocket. Binary frames carry output and input. A text frame `{"offset": N, "epoch": E}`
+         *     gives the offset of the next output byte; it is sent at the beginning, after a gap, and with the offset 0 after a restart
+         *     of the VM. To resume after an interruption, connect with the `offset` that you have reached and the last `epoch`.
          */
         get: operations["open_console"];
         put?: never;
@@ -2519,6 +2704,8 @@ export interface paths {
          * Attach a volume as a disk
          * @description If the VM runs, a volume local to another host is moved first. The response then has an `operation` but not the disk.
          *     For a disk that is `detaching`, the request withdraws the detach.
+         *
+         *     Dry run: `POST /api/v1/dry-run/vms/{vm}/disks`.
          */
         post: operations["attach_disk"];
         delete?: never;
@@ -2542,7 +2729,10 @@ export interface paths {
         get?: never;
         put?: never;
         post?: never;
-        /** Detach a disk */
+        /**
+         * Detach a disk
+         * @description Dry run: `DELETE /api/v1/dry-run/vms/{vm}/disks/{volume}`.
+         */
         delete: operations["detach_disk"];
         options?: never;
         head?: never;
@@ -2633,6 +2823,8 @@ export interface paths {
         /**
          * Move a stopped VM's volumes to another host
          * @description The request returns immediately; `GET /operations/{id}` shows the progress.
+         *
+         *     Dry run: `POST /api/v1/dry-run/vms/{vm}/move`.
          */
         post: operations["move_vm"];
         delete?: never;
@@ -2653,7 +2845,10 @@ export interface paths {
         };
         get?: never;
         put?: never;
-        /** Attach a NIC */
+        /**
+         * Attach a NIC
+         * @description Dry run: `POST /api/v1/dry-run/vms/{vm}/nics`.
+         */
         post: operations["attach_nic"];
         delete?: never;
         options?: never;
@@ -2676,11 +2871,17 @@ export interface paths {
         get?: never;
         put?: never;
         post?: never;
-        /** Detach a NIC */
+        /**
+         * Detach a NIC
+         * @description Dry run: `DELETE /api/v1/dry-run/vms/{vm}/nics/{nic}`.
+         */
         delete: operations["detach_nic"];
         options?: never;
         head?: never;
-        /** Change a NIC, also while its VM runs */
+        /**
+         * Change a NIC, also while its VM runs
+         * @description Dry run: `PATCH /api/v1/dry-run/vms/{vm}/nics/{nic}`.
+         */
         patch: operations["change_nic"];
         trace?: never;
     };
@@ -2699,6 +2900,8 @@ export interface paths {
         /**
          * Send a non-maskable interrupt to a running VM
          * @description A guest that is set up for it panics and writes a crash dump.
+         *
+         *     Dry run: `POST /api/v1/dry-run/vms/{vm}/nmi`.
          */
         post: operations["send_nmi"];
         delete?: never;
@@ -2792,6 +2995,8 @@ export interface paths {
         /**
          * Rename a stopped VM
          * @description The VM keeps its UUID, snapshots, disks and addresses.
+         *
+         *     Dry run: `POST /api/v1/dry-run/vms/{vm}/rename`.
          */
         post: operations["rename_vm"];
         delete?: never;
@@ -2816,6 +3021,8 @@ export interface paths {
          * Shut the guest down and start the VM again
          * @description The restart is complete when the VM is `running` in a later epoch than in the response, and `restarting` is false. It
          *     was cancelled if `wanted_running` is false, or if the VM runs in the same epoch and `restarting` is false.
+         *
+         *     Dry run: `POST /api/v1/dry-run/vms/{vm}/restart`.
          */
         post: operations["restart_vm"];
         delete?: never;
@@ -2880,7 +3087,10 @@ export interface paths {
         };
         get?: never;
         put?: never;
-        /** Shut the guest down through its agent and its power button */
+        /**
+         * Shut the guest down through its agent and its power button
+         * @description Dry run: `POST /api/v1/dry-run/vms/{vm}/shutdown`.
+         */
         post: operations["shutdown_vm"];
         delete?: never;
         options?: never;
@@ -2903,6 +3113,8 @@ export interface paths {
         /**
          * Take a snapshot of a VM's memory and disks, or only of its disks
          * @description The request returns immediately; the snapshot can be restored when its phase is `ready`.
+         *
+         *     Dry run: `POST /api/v1/dry-run/vms/{vm}/snapshots`.
          */
         post: operations["create_snapshot"];
         delete?: never;
@@ -2945,7 +3157,10 @@ export interface paths {
         };
         get?: never;
         put?: never;
-        /** Start a VM */
+        /**
+         * Start a VM
+         * @description Dry run: `POST /api/v1/dry-run/vms/{vm}/start`.
+         */
         post: operations["start_vm"];
         delete?: never;
         options?: never;
@@ -2965,7 +3180,10 @@ export interface paths {
         };
         get?: never;
         put?: never;
-        /** Stop a VM immediately, without shutting the guest down */
+        /**
+         * Stop a VM immediately, without shutting the guest down
+         * @description Dry run: `POST /api/v1/dry-run/vms/{vm}/stop`.
+         */
         post: operations["stop_vm"];
         delete?: never;
         options?: never;
@@ -3035,6 +3253,8 @@ export interface paths {
         /**
          * Create a volume
          * @description A volume created from an image has the state `filling` until a host has copied the image.
+         *
+         *     Dry run: `POST /api/v1/dry-run/volumes`.
          */
         post: operations["create_volume"];
         delete?: never;
@@ -3057,7 +3277,10 @@ export interface paths {
         get: operations["get_volume"];
         put?: never;
         post?: never;
-        /** Move a volume to the trash */
+        /**
+         * Move a volume to the trash
+         * @description Dry run: `DELETE /api/v1/dry-run/volumes/{volume}`.
+         */
         delete: operations["delete_volume"];
         options?: never;
         head?: never;
@@ -3065,6 +3288,8 @@ export interface paths {
          * Grow a volume
          * @description A host first checks that the pool supports the size. If the check is still running, the response has
          *     `requested_size_bytes`, which becomes null when the resize ends. If the resize fails, `resize_failure` says why.
+         *
+         *     Dry run: `PATCH /api/v1/dry-run/volumes/{volume}`.
          */
         patch: operations["resize_volume"];
         trace?: never;
@@ -3081,7 +3306,10 @@ export interface paths {
         };
         get?: never;
         put?: never;
-        /** Exclude a volume from backups, or include it again */
+        /**
+         * Exclude a volume from backups, or include it again
+         * @description Dry run: `POST /api/v1/dry-run/volumes/{volume}/backup`.
+         */
         post: operations["set_volume_backup"];
         delete?: never;
         options?: never;
@@ -3129,6 +3357,8 @@ export interface paths {
          * Move a volume to another pool
          * @description A running VM stays on its host; starting a stopped VM aborts the move. The move has ended when `moving` is null;
          *     if it has failed, `move_failure` says why.
+         *
+         *     Dry run: `POST /api/v1/dry-run/volumes/{volume}/move`.
          */
         post: operations["move_volume"];
         delete?: never;
@@ -3149,7 +3379,10 @@ export interface paths {
         };
         get?: never;
         put?: never;
-        /** Cancel the move of a volume */
+        /**
+         * Cancel the move of a volume
+         * @description Dry run: `POST /api/v1/dry-run/volumes/{volume}/move/cancel`.
+         */
         post: operations["cancel_volume_move"];
         delete?: never;
         options?: never;
@@ -3169,7 +3402,10 @@ export interface paths {
         };
         get?: never;
         put?: never;
-        /** Protect a volume from deletion and restores, or end its protection */
+        /**
+         * Protect a volume from deletion and restores, or end its protection
+         * @description Dry run: `POST /api/v1/dry-run/volumes/{volume}/protection`.
+         */
         post: operations["set_volume_protection"];
         delete?: never;
         options?: never;
@@ -3192,6 +3428,8 @@ export interface paths {
         /**
          * Rename a volume
          * @description VMs that use the volume must be stopped. They keep the disk and its serial number.
+         *
+         *     Dry run: `POST /api/v1/dry-run/volumes/{volume}/rename`.
          */
         post: operations["rename_volume"];
         delete?: never;
@@ -3210,9 +3448,16 @@ export interface components {
             action: string;
             /** @description Identity of the caller, such as `user/admin`. */
             caller: string;
+            /** @description Values that the request has changed, beginning with those of its subject. */
+            changes: components["schemas"]["ChangeView"][];
             error: components["schemas"]["ReasonView"] | null;
             /** @description Address that the request came from; null if unknown. */
             from: string | null;
+            /**
+             * Format: int32
+             * @description Minimum number of further changes, which did not fit into the record.
+             */
+            omitted_changes: number;
             /** @description ID of the request. It is the `Idempotency-Key`, if the request had one. */
             request_id: string;
             /**
@@ -3229,6 +3474,8 @@ export interface components {
             time_ms: number;
             /** @description ID of the token used for the request; null if no token was used. */
             token: string | null;
+            /** @description Whether the request was accepted and has changed nothing. Always false before feature level 5. */
+            unchanged: boolean;
         };
         /** @description The cluster's witnesses, and the warnings about failover. Only the leader knows which machines answer. */
         AvailabilityView: {
@@ -3376,6 +3623,7 @@ export interface components {
             created_ms: number;
             /** @description Days of the week, `mon` to `sun`. Empty: every day. */
             days: string[];
+            dry_run?: components["schemas"]["DryRunResultView"];
             /** @description Whether the guest agent freezes the guest's file systems. */
             freeze: components["schemas"]["FreezePolicy"];
             /** @description Backups that are kept. */
@@ -3620,6 +3868,7 @@ export interface components {
              * @description Time at which the store was added, in Unix milliseconds; null for a team.
              */
             created_ms: number | null;
+            dry_run?: components["schemas"]["DryRunResultView"];
             /**
              * Format: int32
              * @description Days for which the backups of a deleted VM are kept; null if they never expire.
@@ -3890,6 +4139,7 @@ export interface components {
             conf: string;
             /** @description Ceph pool for the images' data. Null: as in Ceph's configuration, by default `rbd_pool`. */
             data_pool: string | null;
+            dry_run?: components["schemas"]["DryRunResultView"];
             /** @description Path of the keyring on the hosts. */
             keyring: string;
             /** @description Name of the pool. */
@@ -3919,6 +4169,17 @@ export interface components {
             /** @description Ceph clusters, the managed one first; empty if the cluster uses no Ceph. */
             clusters: components["schemas"]["CephClusterView"][];
             permit: components["schemas"]["CephPermitView"] | null;
+        };
+        /** @description The old and new value of one field. Values are truncated to 256 bytes, and a secret reads `(hidden)`. */
+        ChangeView: {
+            /** @description Name of the field, such as `restart` or `cloud_init.hostname`. */
+            field: string;
+            /** @description Value after the request, as text; null if the object or the field no longer exists. */
+            new: string | null;
+            /** @description Value before the request, as text; null if the object or the field did not exist. */
+            old: string | null;
+            /** @description Object that has the field, such as `vm/web`. */
+            subject: string;
         };
         /**
          * @description Result of a host check.
@@ -4070,6 +4331,7 @@ export interface components {
              * @description Time at which the CA certificate expires, and all other certificates with it, in Unix seconds; null if unknown.
              */
             ca_until_s: number | null;
+            dry_run?: components["schemas"]["DryRunResultView"];
             feature_level: components["schemas"]["FeatureLevelView"] | null;
             /** @description ID of the cluster. */
             id: string;
@@ -4205,6 +4467,7 @@ export interface components {
         };
         /** @description A new join token with its secret. The secret cannot be retrieved again. */
         CreatedJoinTokenView: {
+            dry_run?: components["schemas"]["DryRunResultView"];
             /** @description Side effects of the request; only in the result of a change, and absent if there are none. */
             side_effects?: components["schemas"]["SideEffectView"][];
             /** @description The secret argument for `ctl join`. */
@@ -4214,6 +4477,7 @@ export interface components {
         };
         /** @description A new token with its secret. The secret cannot be retrieved again. */
         CreatedTokenView: {
+            dry_run?: components["schemas"]["DryRunResultView"];
             /** @description Side effects of the request; only in the result of a change, and absent if there are none. */
             side_effects?: components["schemas"]["SideEffectView"][];
             /** @description The secret text to send in the header `Authorization: Bearer TEXT`. */
@@ -4223,6 +4487,7 @@ export interface components {
         };
         /** @description The silences that a request has ended. */
         DeletedSilencesView: {
+            dry_run?: components["schemas"]["DryRunResultView"];
             /** @description Side effects of the request; only in the result of a change, and absent if there are none. */
             side_effects?: components["schemas"]["SideEffectView"][];
             /** @description The ended silences, sorted by kind. */
@@ -4383,6 +4648,19 @@ export interface components {
             to: string | null;
             /** @description Name of the VM. */
             vm: string;
+        };
+        /** @description What a request would change. Only the result of a dry run has it. */
+        DryRunResultView: {
+            /** @description Values that the request would change, as far as the caller may read them. Empty before feature level 5. */
+            changes: components["schemas"]["ChangeView"][];
+            headroom: components["schemas"]["HeadroomView"] | null;
+            /**
+             * Format: int32
+             * @description Minimum number of further changes, which did not fit into the list.
+             */
+            omitted_changes: number;
+            /** @description Whether the request would change nothing. Always false before feature level 5. */
+            unchanged: boolean;
         };
         /** @description The result of a migration's dry run: the preflight checks and the forecast. */
         DryRunView: {
@@ -4609,6 +4887,7 @@ export interface components {
         FirewallPolicyView: {
             /** @description Other policies that allow further connections for these VMs. */
             also_allowed: components["schemas"]["FirewallOverlapView"][];
+            dry_run?: components["schemas"]["DryRunResultView"];
             /** @description Allowed connections to the VMs; null if the policy does not filter them. */
             inbound: components["schemas"]["FirewallRuleView"][] | null;
             /** @description Names of the selected VMs. */
@@ -4852,6 +5131,21 @@ export interface components {
             filesystems: components["schemas"]["GuestFilesystemView"][];
             os: components["schemas"]["GuestOsView"] | null;
         };
+        /** @description How many VMs of one kind can start while hosts may still fail. Quotas, the space in pools and free addresses are not counted. */
+        HeadroomView: {
+            /** @description Whether the count has stopped at its limit, so that more VMs may fit. */
+            at_least: boolean;
+            /**
+             * Format: int32
+             * @description Number of hosts that may fail: that of the cluster's policy, but at least 1.
+             */
+            host_failures: number;
+            /**
+             * Format: int32
+             * @description Number of such VMs, including the requested one.
+             */
+            vms: number;
+        };
         /** @description The bandwidth limit that the migrations of a host share. */
         HostBandwidth: {
             /**
@@ -5087,6 +5381,7 @@ export interface components {
              */
             device_model: number;
             drain: components["schemas"]["DrainView"] | null;
+            dry_run?: components["schemas"]["DryRunResultView"];
             /** @description `ok`, or the reason why VMs on the host cannot use volumes on NBD exports; null if not reported. */
             exports: string | null;
             /**
@@ -5528,6 +5823,7 @@ export interface components {
         };
         /** @description A maintenance run. */
         MaintenanceRunView: {
+            dry_run?: components["schemas"]["DryRunResultView"];
             /**
              * Format: int64
              * @description Time at which the run ended, in Unix milliseconds; null if it is running or paused.
@@ -5759,6 +6055,7 @@ export interface components {
             created_ms: number;
             /** @description The volumes that move with the VM. */
             disks: components["schemas"]["MovedDiskView"][];
+            dry_run?: components["schemas"]["DryRunResultView"];
             ended_in: components["schemas"]["MigrationPhase"] | null;
             /**
              * Format: int64
@@ -5867,6 +6164,7 @@ export interface components {
             created_ms: number;
             /** @description IP addresses of the DNS servers for VMs. */
             dns: string[];
+            dry_run?: components["schemas"]["DryRunResultView"];
             /** @description Addresses and address ranges that are never assigned to a VM. */
             excluded: string[];
             /** @description IPv4 address that the gateway host holds for the port forwards; null if they use the host's own addresses. */
@@ -6790,6 +7088,7 @@ export interface components {
              * @description Creation time, in Unix milliseconds.
              */
             created_ms: number;
+            dry_run?: components["schemas"]["DryRunResultView"];
             /**
              * Format: int64
              * @description Time since which deliveries fail, in Unix milliseconds; null if they do not.
@@ -6877,6 +7176,7 @@ export interface components {
              * @description Time at which the operation was requested, in Unix milliseconds.
              */
             created_ms: number;
+            dry_run?: components["schemas"]["DryRunResultView"];
             /** @description ID of the operation, such as `o7`, `m7` for a migration, or `drain-host1` for a drain. */
             id: string;
             /** @description Kind of the operation, such as `clone`. Later versions add kinds. */
@@ -7143,6 +7443,19 @@ export interface components {
             items: components["schemas"]["VolumeView"][];
             /** @description Value to pass as `page_token` for the next page; null if this is the last page. */
             next_page: string | null;
+        };
+        /**
+         * @description A change of the caller's own password.
+         * @example {
+         *       "current_password": "correct horse battery",
+         *       "new_password": "staple the other horse"
+         *     }
+         */
+        PasswordChange: {
+            /** @description Current password of the caller. */
+            current_password: string;
+            /** @description New password of 12 to 256 characters. */
+            new_password: string;
         };
         /**
          * @description Kind of a placement rule.
@@ -7475,6 +7788,7 @@ export interface components {
         PublicationView: {
             /** @description Whether every team may use the object. */
             all_teams: boolean;
+            dry_run?: components["schemas"]["DryRunResultView"];
             /** @description Kind of the object. */
             kind: components["schemas"]["PublicationKind"];
             /**
@@ -7550,6 +7864,7 @@ export interface components {
         };
         /** @description The limits of a team, and what it uses. */
         QuotaView: {
+            dry_run?: components["schemas"]["DryRunResultView"];
             /** @description Label of the team, such as `team=web`. */
             label: string;
             /**
@@ -7749,6 +8064,7 @@ export interface components {
         };
         /** @description Certificates that the cluster refuses. */
         RevocationView: {
+            dry_run?: components["schemas"]["DryRunResultView"];
             /**
              * Format: int64
              * @description Certificates that were issued up to this time are refused, in Unix seconds; null for a key and for CAs.
@@ -7771,7 +8087,7 @@ export interface components {
         /**
          * @description A set of allowed actions. Each role includes the roles before it.
          *
-         *     - `viewer`: Reads everything except secrets.
+         *     - `viewer`: Reads everything except secrets, users and the audit log.
          *     - `vm-user`: Starts, stops and uses VMs: consoles, ports, snapshots.
          *     - `operator`: Creates, changes, migrates and deletes VMs, volumes and networks; drains hosts.
          *     - `admin`: Does everything, and manages users, certificates, controllers and backups.
@@ -7787,6 +8103,7 @@ export interface components {
         };
         /** @description The cluster's schedule of maintenance runs, if it has one. */
         ScheduledMaintenanceView: {
+            dry_run?: components["schemas"]["DryRunResultView"];
             schedule: components["schemas"]["MaintenanceScheduleView"] | null;
             /** @description Side effects of the request; only in the result of a change, and absent if there are none. */
             side_effects?: components["schemas"]["SideEffectView"][];
@@ -7958,6 +8275,7 @@ export interface components {
             comment: string | null;
             /** @description Who set the silence, such as `user/admin`. */
             created_by: string;
+            dry_run?: components["schemas"]["DryRunResultView"];
             /** @description Kind of the problems; null for all kinds. */
             kind: string | null;
             /** @description Side effects of the request; only in the result of a change, and absent if there are none. */
@@ -8026,6 +8344,7 @@ export interface components {
             created_ms: number;
             /** @description Whether the snapshot contains only disks. A VM that is restored from it stays stopped, and then boots. */
             disks_only: boolean;
+            dry_run?: components["schemas"]["DryRunResultView"];
             /**
              * Format: int64
              * @description Run epoch of the VM at the time of the snapshot; 0 if it was stopped.
@@ -8216,6 +8535,7 @@ export interface components {
             created_ms: number;
             /** @description Purpose of the token; null if none was given. */
             description: string | null;
+            dry_run?: components["schemas"]["DryRunResultView"];
             /**
              * Format: int64
              * @description Time at which the token expires, in Unix milliseconds.
@@ -8237,6 +8557,7 @@ export interface components {
         };
         /** @description The result of restoring or deleting entries of the trash. */
         TrashChangeView: {
+            dry_run?: components["schemas"]["DryRunResultView"];
             /** @description The first 32 entries that have left the trash. A restored one has the name that its object has now. */
             entries: components["schemas"]["TrashEntryView"][];
             /**
@@ -8361,6 +8682,7 @@ export interface components {
             created_ms: number;
             /** @description Whether the user is disabled. The password and the tokens of a disabled user are rejected. */
             disabled: boolean;
+            dry_run?: components["schemas"]["DryRunResultView"];
             /** @description Whether the user has a password to log in with. */
             has_password: boolean;
             /** @description Name of the user. */
@@ -8649,6 +8971,7 @@ export interface components {
             created_ms: number;
             /** @description Whether the VM is being deleted. */
             deleting: boolean;
+            dry_run?: components["schemas"]["DryRunResultView"];
             /** @description Port forwards to the VM, sorted by network and port. Computed only when a single VM is shown. */
             forwards: components["schemas"]["VmForwardView"][];
             guest: components["schemas"]["GuestView"] | null;
@@ -8793,6 +9116,7 @@ export interface components {
              * @description Time of creation, in Unix milliseconds.
              */
             created_ms: number;
+            dry_run?: components["schemas"]["DryRunResultView"];
             /** @description URI of the NBD export that stores the volume; null for a volume in a pool. */
             export: string | null;
             /** @description Name of the image from which the volume was created; null if there was none. */
@@ -9929,6 +10253,8 @@ export interface operations {
                  *     events.
                  */
                 after?: number;
+                /** @description List only events of this object, such as `vm/web`. */
+                subject?: string;
                 /** @description Maximum number of events in a page, 1 to 1000. Default: 100. */
                 limit?: number;
                 /** @description Value of `next_page` from the previous page. */
@@ -12511,6 +12837,36 @@ export interface operations {
             default: components["responses"]["Refusal"];
         };
     };
+    change_password: {
+        parameters: {
+            query?: never;
+            header?: {
+                /** @description Client-chosen ID of this change, at most 120 characters. A retry with the same ID changes nothing and returns the first answer. */
+                "Idempotency-Key"?: components["parameters"]["IdempotencyKey"];
+                /** @description ETag from an earlier answer, or a list of them. The change is refused with status 412 if the object's configuration has changed since. */
+                "If-Match"?: components["parameters"]["IfMatch"];
+            };
+            path?: never;
+            cookie?: never;
+        };
+        requestBody: {
+            content: {
+                "application/json": components["schemas"]["PasswordChange"];
+            };
+        };
+        responses: {
+            /** @description Success */
+            200: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": components["schemas"]["UserView"];
+                };
+            };
+            default: components["responses"]["Refusal"];
+        };
+    };
     list_silences: {
         parameters: {
             query?: {
@@ -13458,6 +13814,8 @@ export interface operations {
             query?: {
                 /** @description Offset in the output at which to begin, in bytes. Default: 64 KiB before the end. */
                 offset?: number;
+                /** @description Run epoch to which `offset` belongs. If the VM has restarted since, the output begins at 0. */
+                epoch?: number;
             };
             header?: never;
             path: {

@@ -116,11 +116,16 @@ export const vmsMatching = (search: string): Source<Page<Vm>> =>
 export const vmsOnHost = (host: string): Source<Page<Vm>> =>
   one("/vms", { query: { host, limit: 100 } }, ["vm/"], 10_000);
 
+export const allVmsOnHost = (host: string): Source<Vm[]> =>
+  list("/vms", { query: { host } }, ["vm/", "migration/"], 10_000);
+
 export const placement = (name: string): Source<Placement> =>
   one("/vms/{vm}/placement", { path: { vm: name } }, [`vm/${name}`, "host/"], 15_000);
 
 export const snapshotsOf = (name: string): Source<Snapshot[]> =>
   list("/snapshots", { query: { vm: name } }, [`vm/${name}`, "snapshot/"], 5000);
+
+export const snapshots: Source<Snapshot[]> = list("/snapshots", {}, ["snapshot/"], 10_000);
 
 export const migrationsOf = (name: string): Source<Page<Migration>> =>
   one("/migrations", { query: { vm: name, limit: 5 } }, ["migration/", `vm/${name}`], 15_000);
@@ -215,7 +220,12 @@ export const backupStatusOf = (vm: string): Source<BackupStatus[]> =>
   list("/backup-status", { query: { vm } }, ["operation/"], 5000);
 
 /** Polled rarely, because it has a row for each VM. */
-export const backupStatuses: Source<BackupStatus[]> = list("/backup-status", {}, ["backup-store/"], 60_000);
+export const backupStatuses: Source<BackupStatus[]> = list(
+  "/backup-status",
+  {},
+  ["backup-store/", "operation/"],
+  15_000,
+);
 
 /** Backups of `vm`, or each VM's newest if null. Queries the stores, so only `touch("backups/")` refreshes early. */
 export const storedBackups = (vm: string | null): Source<VmBackupList> =>

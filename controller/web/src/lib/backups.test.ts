@@ -35,6 +35,7 @@ test("retention settings round-trip through their form", () => {
   const keep = { last: 0, hourly: 0, daily: 7, weekly: 0, monthly: 12, yearly: 0 };
   expect(retentionText(keep)).toBe("daily=7, monthly=12");
   expect(retentionOf(retentionForm(keep))).toEqual({ daily: 7, monthly: 12 });
+  expect(retentionText({ ...keep, daily: 0, monthly: 0 })).toBe("all backups");
   expect(retentionOf({ daily: "0", weekly: "" })).toBeNull();
 });
 

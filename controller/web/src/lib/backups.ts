@@ -49,9 +49,8 @@ export function backupState(status: Standing & Pick<BackupStatus, "policies">): 
 
 /** Formats retention settings: `daily=7, monthly=12`. */
 export function retentionText(keep: BackupRetention): string {
-  return PERIODS.filter((period) => keep[period] > 0)
-    .map((period) => `${period}=${keep[period]}`)
-    .join(", ");
+  const rules = PERIODS.filter((period) => keep[period] > 0).map((period) => `${period}=${keep[period]}`);
+  return rules.join(", ") || "all backups";
 }
 
 /** The number of backups to keep for each period, as typed. */
@@ -63,7 +62,7 @@ export function retentionForm(keep: Partial<BackupRetention>): RetentionForm {
   );
 }
 
-/** Null if the form keeps nothing. */
+/** Null if the form has no count. */
 export function retentionOf(form: RetentionForm): Partial<BackupRetention> | null {
   const kept = PERIODS.map((period) => [period, Number(form[period])] as const).filter(
     ([, count]) => count > 0,

@@ -6,9 +6,12 @@ export type Jump = { kind: "none" } | { kind: "lost"; bytes: number } | { kind: 
 export class ConsoleOffset {
   /** The next byte to read; null: nothing was read yet. */
   next: number | null = null;
+  /** The run to which `next` belongs. With it, the controller detects a restart that the reader has missed. */
+  epoch: number | null = null;
 
   /** Records the next offset that the controller announces, and detects gaps and restarts. */
-  announce(offset: number): Jump {
+  announce(offset: number, epoch: number | null = null): Jump {
+    this.epoch = epoch;
     const before = this.next;
     this.next = offset;
     if (before === null || before === offset) return { kind: "none" };

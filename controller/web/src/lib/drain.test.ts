@@ -1,7 +1,7 @@
 import { expect, test } from "vitest";
 
 import type { DrainedVm, DrainPhase, Host } from "../api/types";
-import { drainProgress, stepOf } from "./drain";
+import { departedVms, drainProgress, stepOf } from "./drain";
 
 const vm = (changes: Partial<DrainedVm>): DrainedVm => ({
   vm: "a",
@@ -31,4 +31,12 @@ test("a failed or aborted drain returns to the plan step", () => {
   const steps = phases.map((phase) => stepOf(host(phase, 0, [])));
   expect(steps).toEqual(["drain", "reboot", "plan", "plan", "restore"]);
   expect(stepOf({ drain: null })).toBe("plan");
+});
+
+test("departed VMs are remembered during a restore and after it, until the next drain", () => {
+  const [a, b] = [vm({ to: "host2" }), vm({ vm: "b", to: "host2" })];
+  expect(departedVms([], host("empty", 0, [b, a]))).toEqual(["a", "b"]);
+  expect(departedVms(["a", "b"], host("returning", 1, [b]))).toEqual(["a", "b"]);
+  expect(departedVms(["a", "b"], { vms: 2, drain: null })).toEqual(["a", "b"]);
+  expect(departedVms(["a", "b"], host("moving", 1, [a]))).toEqual(["a"]);
 });

@@ -19,6 +19,12 @@ export function drainProgress(host: Pick<Host, "drain" | "vms">): DrainProgress 
   return { gone, stuck, left: host.vms, total: gone.length + host.vms };
 }
 
+/** The sorted names of the VMs that have left the host. A restore drops them from the drain, so `known` has the earlier result. */
+export function departedVms(known: readonly string[], host: Pick<Host, "drain" | "vms">): string[] {
+  const earlier = host.drain === null || host.drain.phase === "returning" ? known : [];
+  return [...new Set([...earlier, ...drainProgress(host).gone.map(({ vm }) => vm)])].toSorted();
+}
+
 /** The VMs that the drain has shut down, and that do not run again although it has ended. */
 export function restartingVms({ drain }: Pick<Host, "drain">): DrainedVm[] {
   return drain?.vms.filter(({ restarting }) => restarting) ?? [];

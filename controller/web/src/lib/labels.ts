@@ -35,6 +35,14 @@ export function withLabels(labels: readonly string[], added: readonly string[]):
   return [...new Map([...labels, ...added].map((label) => [split(label)[0], label])).values()];
 }
 
+/** Says which of `labels` and `added` lose their place to a later value of their key; empty if none does. */
+export function replacements(labels: readonly string[], added: readonly string[]): string {
+  const kept = withLabels(labels, added);
+  const successorOf = (label: string) => kept.find((other) => split(other)[0] === split(label)[0]);
+  const lost = [...labels, ...added].filter((label) => !kept.includes(label));
+  return lost.map((label) => `${successorOf(label) ?? ""} replaces ${label}`).join(", ");
+}
+
 /** The words of a list that is separated by commas or spaces. */
 export function words(text: string): string[] {
   return text.split(/[\s,]+/).filter((word) => word !== "");

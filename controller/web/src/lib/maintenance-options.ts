@@ -2,6 +2,7 @@
 
 import type { MaintenanceOptions, MaintenanceSchedule, NewMaintenanceSchedule, OnStuck } from "../api/types";
 import { span } from "./format";
+import { timeOfDay } from "./time-of-day";
 import { daysForm, daysOf } from "./weekdays";
 
 const MINUTE_MS = 60_000;
@@ -59,7 +60,7 @@ export function scheduleForm(schedule: MaintenanceSchedule | null): ScheduleForm
 /** The form's values in one flat object, so that edits are compared field by field. */
 export function scheduleFields(form: ScheduleForm) {
   return {
-    time: form.time.trim().replace(/^\d:/, "0$&"),
+    time: timeOfDay(form.time),
     days: daysOf(form.days),
     time_zone: form.timeZone.trim(),
     window_ms: Math.round(Number(form.windowMinutes) * MINUTE_MS),

@@ -4,7 +4,7 @@ import type { Role, RoleBinding } from "../api/types";
 
 /** Each role includes the permissions of the roles before it. */
 export const ROLE_MEANINGS: Record<Role, string> = {
-  viewer: "reads everything except secrets",
+  viewer: "reads everything except secrets, users and the audit log",
   "vm-user": "starts, stops and uses VMs, their consoles and snapshots",
   operator: "creates, changes, migrates and deletes VMs, volumes and networks; drains hosts",
   admin: "full access, including users and certificates",

@@ -88,6 +88,7 @@ test("a host is drained until it is safe to reboot, and gets its VM back", async
   await page.goBack();
   await page.getByRole("button", { name: "Restore and migrate VMs back" }).click();
   await expect(page.getByRole("button", { name: `Drain ${host}` })).toBeVisible();
+  await expect(page.getByText(`Back on ${host}: shop`)).toBeVisible();
   expect(await hostOf(page, "shop")).toBe(host);
 });
 

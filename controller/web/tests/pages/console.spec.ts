@@ -40,3 +40,23 @@ test("input goes to the guest, and Ctrl-] leaves the terminal", async ({ page })
   await page.keyboard.press("Control+]");
   await expect(page.getByRole("link", { name: "web-00000" })).toBeFocused();
 });
+
+test("a reconnection names its run, so that a missed restart is marked", async ({ page }) => {
+  await serve(page);
+  const queries: string[] = [];
+  const sockets: WebSocketRoute[] = [];
+  await page.routeWebSocket("**/console*", (socket) => {
+    sockets.push(socket);
+    queries.push(new URL(socket.url()).search);
+    socket.send(JSON.stringify({ offset: 0, epoch: sockets.length }));
+    socket.send(Buffer.from(`boot ${sockets.length}`));
+  });
+  await page.goto("/vms/web-00000/console");
+  const terminal = page.locator(".xterm-rows");
+  await expect(terminal).toContainText("boot 1");
+  await sockets[0]?.close({ code: 1000, reason: "web-00000 is stopped" });
+  await page.getByRole("button", { name: "Reconnect" }).click();
+  await expect(terminal).toContainText("boot 2");
+  await expect(terminal).toContainText("[web-00000 was restarted]");
+  expect(queries).toEqual(["", "?offset=6&epoch=1"]);
+});

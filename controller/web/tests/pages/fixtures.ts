@@ -883,6 +883,9 @@ export const audit: AuditRecord[] = [
   subject: subject as string,
   request_id: `r${index}`,
   error: error as AuditRecord["error"],
+  changes: [],
+  omitted_changes: 0,
+  unchanged: false,
 }));
 
 export const users: User[] = [

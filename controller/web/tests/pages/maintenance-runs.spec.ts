@@ -91,7 +91,9 @@ test("a run is followed without events, until it is among the earlier runs", asy
 test("a paused run shows its reason, remedy, output and unpatched controllers", async ({ page }) => {
   await open(page, pausedRun);
   await expect(panel(page).locator(".notice")).toContainText("host3: the installation of the updates");
-  await expect(panel(page).getByRole("code").filter({ hasText: "ctl maintenance resume" })).toBeVisible();
+  await expect(panel(page)).toContainText(
+    "continue with “Resume” on the page “Maintenance”; use “Resume and skip”",
+  );
   await expect(panel(page).getByRole("figure", { name: "Last output of host3" })).toContainText(
     "Unpacking <b>linux-image",
   );

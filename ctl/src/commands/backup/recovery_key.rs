@@ -5,8 +5,6 @@ use std::io::{self, Write};
 use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 
-use tempfile::NamedTempFile;
-
 use crate::client::random_bytes;
 use crate::failure::{CliError, Result};
 use crate::text_file;
@@ -20,14 +18,14 @@ pub fn create(path: &Path) -> Result<bool> {
     let written = match path.metadata() {
         Ok(found) if found.is_file() && found.len() == 0 => fill_empty(path, &text),
         Ok(_) => Ok(false),
-        Err(_) => write_new(path, &text).map(|()| true),
+        Err(_) => text_file::write_new(path, text.as_bytes()).map(|()| true),
     };
     written.map_err(|error| CliError::io(format!("cannot write {}", path.display()), &error))
 }
 
 /// Writes `key` durably to a new file, readable only by its owner.
 pub fn save(path: &Path, key: &str) -> Result<()> {
-    write_new(path, &format!("{key}\n"))
+    text_file::write_new(path, format!("{key}\n").as_bytes())
         .map_err(|error| CliError::io(format!("cannot write {}", path.display()), &error))
 }
 
@@ -42,17 +40,6 @@ fn fill_empty(path: &Path, text: &str) -> io::Result<bool> {
     file.write_all(text.as_bytes())?;
     file.sync_all()?;
     Ok(true)
-}
-
-fn write_new(path: &Path, text: &str) -> io::Result<()> {
-    let folder = path.parent().filter(|folder| !folder.as_os_str().is_empty());
-    let folder = folder.unwrap_or(Path::new("."));
-    // A temporary file has mode 0600.
-    let mut staged = NamedTempFile::new_in(folder)?;
-    staged.write_all(text.as_bytes())?;
-    staged.as_file().sync_all()?;
-    staged.persist_noclobber(path)?;
-    File::open(folder)?.sync_all()
 }
 
 /// Reads a key, and returns it in lower case.
@@ -113,7 +100,7 @@ mod tests {
 
     #[test]
     fn an_empty_file_gets_a_private_key_once() {
-        let file = NamedTempFile::new().unwrap();
+        let file = tempfile::NamedTempFile::new().unwrap();
         file.as_file()
             .set_permissions(Permissions::from_mode(0o644))
             .unwrap();

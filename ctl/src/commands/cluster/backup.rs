@@ -1,8 +1,7 @@
 //! `ctl cluster backup` and `ctl cluster restore`: what the controllers know, in a file, and a new cluster that goes on from it.
 
-use std::fs::{self, File, OpenOptions};
-use std::io::{self, Read, Write};
-use std::os::unix::fs::OpenOptionsExt;
+use std::fs::File;
+use std::io::Read;
 use std::path::Path;
 use std::time::Duration;
 
@@ -13,6 +12,7 @@ use drover_views::ClusterView;
 use crate::client::RetryPolicy;
 use crate::commands::Session;
 use crate::failure::{CliError, Exit, Result};
+use crate::text_file::write_new;
 use crate::units::instant;
 
 /// No backup is larger, bytes.
@@ -30,7 +30,7 @@ pub async fn backup(session: &Session, file: &Path, stale: bool) -> Result<()> {
     let backup = client
         .ask_with::<rpc::GetBackup>(request, RetryPolicy::default(), BACKUP_TIMEOUT)
         .await?;
-    write(file, &encode(&backup)).map_err(|error| CliError::io(file.display(), &error))?;
+    write_new(file, &encode(&backup)).map_err(|error| CliError::io(file.display(), &error))?;
     let made = serde_json::json!({
         "file": file, "cluster_id": backup.cluster_id, "made_ms": backup.made_ms, "applied": backup.applied,
     });
@@ -66,21 +66,6 @@ pub async fn restore(session: &Session, file: &Path, yes: bool) -> Result<()> {
     let sentence = "backup restored; the cluster continues when all hosts have reported their VMs. `ctl cluster status` shows which are missing, `ctl events` \
                     what has changed since the backup";
     session.out.done(&ClusterView::from(cluster), sentence)
-}
-
-/// Whole or not at all, and nobody else's to read.
-fn write(path: &Path, content: &[u8]) -> io::Result<()> {
-    let mut staged = path.as_os_str().to_owned();
-    staged.push(".new");
-    let mut file = OpenOptions::new()
-        .write(true)
-        .create(true)
-        .truncate(true)
-        .mode(0o600)
-        .open(&staged)?;
-    file.write_all(content)?;
-    file.sync_all()?;
-    fs::rename(staged, path)
 }
 
 fn read(path: &Path) -> Result<v1::Backup> {

@@ -223,6 +223,7 @@ async fn update_settings(session: &Session, request: v1::UpdateSettingsRequest) 
 
 /// Uses only calls that older controllers know, because the level is held before they are upgraded.
 async fn set_level_mode(session: &Session, mode: LevelMode) -> Result<()> {
+    crate::dry_run::refuse("--feature-level")?;
     let client = &session.client;
     let (answer, unchanged, sentence) = match mode {
         LevelMode::Hold => (

@@ -7,6 +7,7 @@ use futures_util::{StreamExt, TryStreamExt, stream};
 use crate::client::{CHECK_TIMEOUT, Client, RetryPolicy};
 use crate::commands::Session;
 use crate::failure::{CliError, Exit, Result};
+use crate::text::one_line;
 
 /// Hosts that are checked at the same time.
 pub const CONCURRENT_MAX: usize = 16;
@@ -73,9 +74,10 @@ pub fn text(host: &HostChecksView, all: bool) -> String {
     let mut text = format!("{}: {}", host.host, counts.join(", "));
     let checks = host.checks.iter();
     for check in checks.filter(|check| all || check.result != CheckResult::Ok) {
-        text += &format!("\n  {:<8} {:<11} {}", check.result, check.check, check.message);
+        let message = one_line(&check.message);
+        text += &format!("\n  {:<8} {:<11} {message}", check.result, check.check);
         if let Some(remedy) = &check.remedy {
-            text += &format!("\n{:22} fix: {remedy}", "");
+            text += &format!("\n{:22} fix: {}", "", one_line(remedy));
         }
     }
     text

@@ -66,6 +66,9 @@ pub(super) async fn run(session: &Session, args: ConfirmOffArgs) -> Result<()> {
             .out
             .done(&names, "no rebooted host waits for a confirmation");
     }
+    if names.len() > 1 {
+        crate::dry_run::refuse("several hosts; try each of them alone")?;
+    }
     if !args.yes {
         let vms = session.client.vms(RetryPolicy::default()).await?;
         ask_about_all(&names, &rebooted, &vms)?;

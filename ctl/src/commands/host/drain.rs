@@ -266,20 +266,35 @@ pub async fn restore(session: &Session, args: RestoreArgs) -> Result<()> {
         none: args.none,
     };
     let mut host = session.client.ask::<rpc::RestoreHost>(request).await?;
-    if !args.no_wait {
-        let coming = host.drain.take().unwrap_or_default().vms;
+    let away = host.drain.iter().flat_map(|drain| &drain.vms);
+    let coming: Vec<String> = away.map(|left| left.vm.clone()).collect();
+    let (heading, vms) = if args.no_wait {
+        ("VMs that are returning", coming)
+    } else {
         host = returned(session, &name, args.timeout.deadline()).await?;
-        for v1::DrainedVm { vm, .. } in coming {
-            let placed = session.client.vm(&vm).await.ok().and_then(|vm| vm.placement);
-            if let Some(placement) = placed.filter(|placement| placement.host != name) {
-                let line = format!("{vm} stays on {}; `ctl events` shows why", placement.host);
-                session.out.note(&line);
-            }
+        ("VMs that have returned", arrived(session, &name, coming).await)
+    };
+    let mut sentence = format!("{name} takes VMs again");
+    if !vms.is_empty() {
+        sentence += &format!("; {heading}: {}", vms.join(", "));
+    }
+    session.out.done(&HostView::from(host), &sentence)
+}
+
+/// Those of `vms` that are on the host `name`. Prints a note for each that is elsewhere.
+async fn arrived(session: &Session, name: &str, vms: Vec<String>) -> Vec<String> {
+    let mut here = Vec::new();
+    for vm in vms {
+        let placed = session.client.vm(&vm).await.ok().and_then(|vm| vm.placement);
+        match placed.map(|placement| placement.host) {
+            Some(host) if host == name => here.push(vm),
+            Some(host) => session
+                .out
+                .note(&format!("{vm} stays on {host}; `ctl events` shows why")),
+            None => {}
         }
     }
-    session
-        .out
-        .done(&HostView::from(host), &format!("{name} takes VMs again"))
+    here
 }
 
 /// The host once it has its VMs and its Ceph daemons back.

@@ -75,7 +75,10 @@ pub async fn check(session: &Session, name: &str, host: &v1::Host) -> Result<Vec
             }
             Some(why) => {
                 failure = Some(CliError::new(Exit::Failed, &why.code, ""));
-                format!("{vm} was shut down, and does not run again: {}", why.message)
+                format!(
+                    "{vm} was shut down, and does not run again: {}",
+                    drover_text::one_line(&why.message)
+                )
             }
             None => {
                 failure.get_or_insert_with(|| CliError::timed_out(""));
@@ -98,7 +101,9 @@ pub async fn check(session: &Session, name: &str, host: &v1::Host) -> Result<Vec
 async fn state_of(session: &Session, name: &str) -> String {
     match session.client.vm(name).await {
         Ok(vm) => {
-            let why = (vm.reason.as_ref()).map_or_else(String::new, |why| format!(" ({})", why.message));
+            let why = (vm.reason.as_ref()).map_or_else(String::new, |why| {
+                format!(" ({})", drover_text::one_line(&why.message))
+            });
             format!("it is {}{why}", VmState::from(vm.state()))
         }
         Err(failure) => failure.message,

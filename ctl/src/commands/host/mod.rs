@@ -266,6 +266,14 @@ async fn set(session: &Session, args: &SetHostArgs) -> Result<()> {
     let sets_bmc = args.bmc.is_some() || args.no_bmc;
     let sets_labels = !args.labels.is_empty() || !args.remove.is_empty();
     let sets_bridges = !args.bridges.is_empty() || !args.remove_bridges.is_empty();
+    let changes = [
+        sets_bridges,
+        args.migration_bandwidth.is_some(),
+        sets_bmc || sets_labels,
+    ];
+    if changes.iter().filter(|is_made| **is_made).count() > 1 {
+        crate::dry_run::refuse("bridges, bandwidth and labels together; try each of them alone")?;
+    }
     let mut host = v1::Host::default();
     // First, because a cluster that is too old for bridges or the limit then changes nothing.
     if sets_bridges {

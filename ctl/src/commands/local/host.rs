@@ -48,7 +48,7 @@ impl Host {
             std::io::ErrorKind::NotFound => unusable(path, &error).followed_by(hint),
             _ => unusable(path, &error),
         })?;
-        let mut host: Self = serde_json::from_str(&text)
+        let mut host: Self = drover_text::from_json(&text)
             .map_err(|error| CliError::usage(format!("{}: {error}; {hint}", path.display())))?;
         host.data_dir = path.parent().unwrap_or(Path::new("")).join(&host.data_dir);
         Ok(host)

@@ -35,7 +35,11 @@ pub fn result_text(run: &v1::MaintenanceRun) -> String {
 /// The summary of an ended run, and its reason, which names the hosts that stay cordoned.
 pub fn ending(run: &v1::MaintenanceRun) -> String {
     match &run.reason {
-        Some(why) => format!("{}\nreason: {}", run.summary(), why.message),
+        Some(why) => format!(
+            "{}\nreason: {}",
+            run.summary(),
+            drover_text::one_line(&why.message)
+        ),
         None => run.summary(),
     }
 }

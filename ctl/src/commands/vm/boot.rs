@@ -90,7 +90,10 @@ fn cd_status(vm: &v1::Vm) -> WaitStatus {
         return WaitStatus::Done;
     }
     match devices.cdrom_problem {
-        Some(problem) => WaitStatus::Failed(CliError::new(Exit::Failed, &problem.code, problem.message)),
+        Some(problem) => WaitStatus::Failed(
+            CliError::new(Exit::Failed, &problem.code, problem.message)
+                .followed_by("the change stays in the VM's settings"),
+        ),
         None => WaitStatus::Pending("the VMM has not received the change".to_owned()),
     }
 }

@@ -193,9 +193,9 @@ async fn attached(
 ) -> Result<()> {
     if !args.no_wait {
         let goal = format!("{what} to be attached to {name}");
-        vm = until(session, name, goal, args.timeout, |vm| has(vm, what)).await?;
+        vm = until(session, name, goal, args.timeout, |vm| has(vm, name, what)).await?;
     }
-    let sentence = match has(&vm, what) {
+    let sentence = match has(&vm, name, what) {
         WaitStatus::Done => format!("attached {what} to {name}"),
         _ => format!("attaching {what} to {name}"),
     };
@@ -236,7 +236,7 @@ pub(super) fn runs(vm: &v1::Vm) -> bool {
     )
 }
 
-fn has(vm: &v1::Vm, what: &DeviceRef) -> WaitStatus {
+fn has(vm: &v1::Vm, name: &str, what: &DeviceRef) -> WaitStatus {
     if !runs(vm) {
         return WaitStatus::Done;
     }
@@ -247,7 +247,15 @@ fn has(vm: &v1::Vm, what: &DeviceRef) -> WaitStatus {
     match (device.state(), &device.reason) {
         (VmDeviceState::Attached, _) => WaitStatus::Done,
         (VmDeviceState::Failed, Some(reason)) => {
-            WaitStatus::Failed(CliError::new(Exit::Failed, &reason.code, &reason.message))
+            let detach = match what {
+                DeviceRef::Disk(volume) => format!("detach-disk {name} {volume}"),
+                DeviceRef::Nic(nic) => format!("detach-nic {name} {}", nic.mac),
+            };
+            let sequel =
+                format!("{what} stays in the VM and its host keeps trying; `ctl vm {detach}` removes it");
+            WaitStatus::Failed(
+                CliError::new(Exit::Failed, &reason.code, &reason.message).followed_by(&sequel),
+            )
         }
         (_, Some(reason)) => WaitStatus::Pending(reason.message.clone()),
         _ => WaitStatus::Pending("the guest is still asked to release it".to_owned()),
@@ -316,6 +324,32 @@ mod tests {
         };
         assert_eq!(waits_for(v1::VmState::Running), "the guest");
         assert!(waits_for(v1::VmState::Unknown).starts_with("the VM's host is down"));
+    }
+
+    #[test]
+    fn a_failed_attach_says_that_the_disk_stays() {
+        let device = v1::VmDevice {
+            volume: "data".into(),
+            state: VmDeviceState::Failed.into(),
+            reason: Some(v1::Reason {
+                message: "the pool is full".into(),
+                ..Default::default()
+            }),
+            ..Default::default()
+        };
+        let vm = v1::Vm {
+            state: v1::VmState::Running.into(),
+            devices: Some(v1::VmDevices {
+                devices: vec![device],
+                ..Default::default()
+            }),
+            ..Default::default()
+        };
+        let WaitStatus::Failed(failure) = has(&vm, "web", &DeviceRef::Disk("data".into())) else {
+            panic!("the wait has not failed");
+        };
+        assert!(failure.message.starts_with("the pool is full; disk data stays"));
+        assert!(failure.message.contains("`ctl vm detach-disk web data`"));
     }
 
     #[test]

@@ -101,6 +101,34 @@ impl UserChange {
             password: password.map(Option::unwrap_or_default),
             disabled,
             password_hash: String::new(),
+            replaced_hash: String::new(),
+        }
+    }
+}
+
+/// A change of the caller's own password.
+#[derive(Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+#[schema(example = json!({"current_password": "correct horse battery", "new_password": "staple the other horse"}))]
+pub struct PasswordChange {
+    /// Current password of the caller.
+    #[schema(write_only)]
+    pub current_password: String,
+    /// New password of 12 to 256 characters.
+    #[schema(write_only)]
+    pub new_password: String,
+}
+
+impl From<PasswordChange> for v1::ChangePasswordRequest {
+    fn from(change: PasswordChange) -> Self {
+        let PasswordChange {
+            current_password,
+            new_password,
+        } = change;
+        Self {
+            request_id: String::new(),
+            current_password,
+            new_password,
         }
     }
 }

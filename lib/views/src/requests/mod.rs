@@ -30,7 +30,7 @@ mod volume;
 use drover_proto::{ApiError, Code};
 use serde::{Deserialize, Deserializer};
 
-pub use self::access::{NewJoinToken, NewRole, NewToken, NewUser, UserChange};
+pub use self::access::{NewJoinToken, NewRole, NewToken, NewUser, PasswordChange, UserChange};
 pub use self::backup::{BackupPolicySettings, BackupRetention, BackupStoreCredentials, BackupStoreSettings};
 pub use self::drain::Drain;
 pub use self::firewall::{FirewallPolicyReplacement, NewFirewallPolicy, NewFirewallRule};

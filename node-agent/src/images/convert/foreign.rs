@@ -6,7 +6,8 @@
 //! - A truncated image, whose missing part would be read as zeros.
 //! - A differencing VHD, which would be read without its parent.
 //!
-//! Compressed data is read only by the conversion, so some truncated images are refused only then.
+//! Compressed data is read only by the conversion, so an image that lacks only a part of its last compressed block is refused
+//! only then.
 
 use std::cell::Cell;
 use std::fs::{File, Permissions};
@@ -23,7 +24,7 @@ use super::confined::{Confinement, INPUT, Job, output_path};
 use super::{Program, time_limit};
 use crate::host::copy;
 use crate::images::raw_disk::read_at;
-use crate::images::reader::{check_content_fits, check_tables};
+use crate::images::reader::{check_content_fits, check_tables, truncated};
 
 /// The program that reads these images.
 pub const QEMU_IMG: Program = Program {
@@ -99,9 +100,12 @@ impl ForeignDisk {
         disk.bytes = bytes.ok_or_else(|| io::Error::other("the image's disk is empty"))?;
         let (needed, has) = (disk.end_of_data(may_continue)?, disk.file.metadata()?.len());
         if needed > has {
-            return Err(io::Error::other(format!(
-                "the file is truncated: its tables need {needed} bytes, but it has {has}; copy it again"
+            return Err(truncated(format!(
+                "its tables need {needed} bytes, but it has {has}"
             )));
+        }
+        if format == "vmdk" {
+            disk.check(may_continue)?;
         }
         Ok(disk)
     }
@@ -194,6 +198,21 @@ impl ForeignDisk {
             let answer = BufReader::new(output.take(INFO_BYTES_MAX));
             Ok(serde_json::from_reader(answer)?)
         })
+    }
+
+    /// Lets QEMU check that all data of a VMDK begins inside the file, because the map has no offsets for compressed data.
+    fn check(&self, may_continue: &dyn Fn() -> bool) -> io::Result<()> {
+        let args = ["check", "--image-opts", &self.source];
+        let job = self.job(&args, self.time_limit()?);
+        let checked = self.confinement.run(&job, may_continue, |mut output| {
+            io::copy(&mut output, &mut io::sink()).map(drop)
+        });
+        match checked {
+            Err(error) if error.to_string().contains("after EOF") => {
+                Err(truncated("its tables point beyond its end".to_owned()))
+            }
+            other => other,
+        }
     }
 
     /// The largest position in the file that the image's tables refer to.

@@ -55,7 +55,7 @@ fn assert_follower_refuses_newer_fields(client: &Client, follower: usize) {
 }
 
 /// Registers a host without an agent, because a VM can be created only if a host has its kernel.
-fn register_image(cluster: &Cluster) {
+pub(super) fn register_image(cluster: &Cluster) {
     let spec = v1::HostSpec {
         name: "absent".into(),
         agent_addr: "127.0.0.1:1".into(),

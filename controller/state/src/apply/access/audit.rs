@@ -1,8 +1,8 @@
-//! The audit log: who asked for which change, and the result.
+//! The audit log: who asked for which change, and the result. `crate::audit` finds the old and new values.
 
 use drover_proto::v1::command::Kind;
 use drover_proto::v1::note_action::Action;
-use drover_proto::v1::{AuditRecord, Command, CommandResponse, ImageOnHost, NoteAction, Reason};
+use drover_proto::v1::{AuditRecord, ChangeList, Command, CommandResponse, ImageOnHost, NoteAction, Reason};
 
 use crate::apply::{Applied, Effect, Tx, bounded};
 use crate::fields::truncate;
@@ -13,13 +13,21 @@ use crate::requests::subjects::{action_and_subject, vm_of_backups};
 /// The prefix of `Command.caller` for users, as opposed to reconcilers, hosts and controllers.
 const USER: &str = "user/";
 
+/// Whether the command is audited even if a controller proposes it, for a joining machine or an identity provider.
+pub(crate) fn grants_access(kind: Option<&Kind>) -> bool {
+    matches!(kind, Some(Kind::UseJoinToken(_) | Kind::ChangeUser(_)))
+}
+
 impl Tx<'_> {
     /// Records the command if a user asked for it, or if it hands out a key or certificate. Older controllers have no audit log.
-    pub(crate) fn record_audit(&mut self, command: &Command, response: &CommandResponse) {
-        // Controllers propose these commands for joining machines and for identity providers. Rejected commands are not
-        // audited, because anybody with a used token could fill the log.
+    pub(crate) fn record_audit(
+        &mut self,
+        command: &Command,
+        response: &CommandResponse,
+        changes: Option<ChangeList>,
+    ) {
+        // Rejected commands of controllers are not audited, because anybody with a used token could fill the log.
         let is_access = |kind: &Kind| match kind {
-            Kind::UseJoinToken(_) | Kind::ChangeUser(_) => !self.effects.is_empty(),
             Kind::NoteAction(note) => matches!(
                 note.action,
                 Some(
@@ -28,7 +36,7 @@ impl Tx<'_> {
                         | Action::ExportRecoveryKey(_)
                 )
             ),
-            _ => false,
+            _ => grants_access(Some(kind)) && !self.effects.is_empty(),
         };
         let Some(kind) = command
             .kind
@@ -65,6 +73,7 @@ impl Tx<'_> {
                 message: short(&error.message),
                 details: Vec::new(),
             }),
+            changes,
         };
         self.state.audit.push(record.seq, record.clone(), AUDIT_MAX);
         self.effects.push(Effect::Audit(record));

@@ -7,6 +7,7 @@ use drover_proto::{ApiError, Code};
 use super::users::validity;
 use crate::access::{join_token_without_secrets, valid_join_token};
 use crate::apply::{Applied, Tx, applied};
+use crate::event_kind;
 use crate::fields::{self, invalid};
 use crate::levels::HOST_DATA;
 use crate::limits::{JOIN_TOKEN_MS, JOIN_TOKEN_MS_MAX, JOIN_TOKEN_USES_MAX, JOIN_TOKENS_MAX};
@@ -110,20 +111,20 @@ impl Tx<'_> {
             return refused("was used as often as it allows".to_owned());
         }
         self.check_name_free(&name, used.controller.is_some())?;
-        let kind = match &used.controller {
+        let (kind, role) = match &used.controller {
             Some(_) if !token.controller => return refused("is only for hosts".to_owned()),
             Some(controller) => {
                 self.add_controller(controller)?;
-                "controller"
+                (event_kind!("controller.joined"), "controller")
             }
-            None => "host",
+            None => (event_kind!("host.joined"), "host"),
         };
         token.uses_left -= 1;
         token.joined.push(machine);
         let response = join_response(&token);
         self.state.join_tokens.insert(used.id.clone(), token);
         let message = format!("{name} got a certificate with join token {}", used.id);
-        self.event(&format!("{kind}.joined"), format!("{kind}/{name}"), message);
+        self.event(kind, format!("{role}/{name}"), message);
         Ok(response)
     }
 }

@@ -12,3 +12,5 @@ mod revocations;
 mod saved_volumes;
 pub(super) mod templates;
 mod users;
+
+pub(super) use self::audit::grants_access;

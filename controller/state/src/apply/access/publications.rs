@@ -6,6 +6,7 @@ use drover_proto::{ApiError, Code};
 
 use crate::access::{identity_of, publication_for_client, team_labels};
 use crate::apply::{Applied, Tx, applied};
+use crate::event_kind;
 use crate::fields::{check_count, invalid, listed, quoted};
 use crate::levels::{PUBLICATIONS, PUBLISHED_IMAGES};
 use crate::limits::{PUBLICATION_TEAMS_MAX, PUBLICATIONS_MAX};
@@ -105,7 +106,7 @@ impl Tx<'_> {
         if publication.teams.is_empty() && !publication.all_teams {
             self.state.publications.remove(&subject);
         }
-        self.cluster_event("cluster.publication", event);
+        self.cluster_event(event_kind!("cluster.publication"), event);
         CommandResponse {
             publication: Some(shown),
             ..applied()

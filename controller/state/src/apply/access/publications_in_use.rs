@@ -8,6 +8,7 @@ use drover_proto::v1::{Image, Publication};
 
 use crate::access::{identity_of, team_labels};
 use crate::apply::Tx;
+use crate::event_kind;
 use crate::fields::listed;
 use crate::levels::PUBLISHED_IMAGES;
 use crate::limits::{PUBLICATION_TEAMS_MAX, PUBLICATIONS_MAX};
@@ -37,14 +38,14 @@ impl Tx<'_> {
                 "images were published to the teams that use them: {}",
                 listed(&published)
             );
-            self.cluster_event("cluster.publication", message);
+            self.cluster_event(event_kind!("cluster.publication"), message);
         }
         if !omitted.is_empty() {
             let message = format!(
                 "teams use images that could not be published: {}; their VMs keep them, but new VMs need `ctl publication add image`",
                 listed(&omitted)
             );
-            self.cluster_event("cluster.publication", message);
+            self.cluster_event(event_kind!("cluster.publication"), message);
         }
     }
 }

@@ -6,6 +6,7 @@ use drover_proto::{ApiError, Code, text};
 
 use crate::access::quotas::{Excess, Resource, find_excess, volume_count};
 use crate::apply::{Applied, Tx, applied};
+use crate::event_kind;
 use crate::fields::{invalid, quoted};
 use crate::levels::TEAM_STORAGE;
 use crate::limits::{QUOTAS_MAX, TEAM_VOLUMES_MAX};
@@ -48,7 +49,7 @@ impl Tx<'_> {
             self.caller,
             in_words.join(", ")
         );
-        self.cluster_event("cluster.quota", message);
+        self.cluster_event(event_kind!("cluster.quota"), message);
         Ok(self.quota_response(&quota))
     }
 
@@ -59,7 +60,7 @@ impl Tx<'_> {
             return Err(ApiError::new(Code::QuotaNotFound, message).field("label"));
         };
         let message = format!("{} deleted the quota of {label}", self.caller);
-        self.cluster_event("cluster.quota", message);
+        self.cluster_event(event_kind!("cluster.quota"), message);
         Ok(self.quota_response(&quota))
     }
 

@@ -16,6 +16,7 @@ use drover_proto::v1::{
 use prost::Message;
 
 use crate::apply::{Applied, Tx};
+use crate::event_kind;
 use crate::fields::{self, invalid, quoted};
 use crate::levels::REVOCATIONS;
 use crate::limits::{REVOCATION_KEPT_MS, REVOCATIONS_MAX, REVOKED_CONTROLLERS_MAX};
@@ -117,7 +118,10 @@ impl Tx<'_> {
             _ if asked.owner.is_empty() => format!("the certificates of {subject}"),
             _ => format!("a certificate of {}", asked.owner),
         };
-        self.cluster_event("cluster.revoked", format!("{} revoked {what}", self.caller));
+        self.cluster_event(
+            event_kind!("cluster.revoked"),
+            format!("{} revoked {what}", self.caller),
+        );
         Ok(CommandResponse::default())
     }
 
@@ -207,7 +211,7 @@ impl Tx<'_> {
             if self.state.authority.is_some() {
                 message += "; its data_dir may hold the CA's key: erase it, or replace and revoke the CA";
             }
-            self.cluster_event("cluster.revoked", message);
+            self.cluster_event(event_kind!("cluster.revoked"), message);
         }
         Ok(CommandResponse::default())
     }
@@ -245,7 +249,7 @@ impl Tx<'_> {
                     "{} uses a certificate that the backup revokes, and hosts may refuse it: give it a new one, and repeat `ctl ca revoke {subject}`",
                     member.owner
                 );
-                self.cluster_event("cluster.revocation_lifted", message);
+                self.cluster_event(event_kind!("cluster.revocation_lifted"), message);
             }
         }
         self.state.set_revocations(list);

@@ -8,11 +8,13 @@ use drover_proto::{ApiError, Code};
 
 use crate::access::{HASH_BYTES, check_roles, id_of, token_without_secrets, user_without_secrets};
 use crate::apply::{Applied, Tx, applied};
+use crate::event_kind;
 use crate::fields::{self, check_max, check_size, invalid, quoted};
 use crate::limits::{
     PASSWORD_HASH_BYTES_MAX, SESSION_MS, SESSIONS_OF_USER_MAX, SSO_SUBJECT_BYTES_MAX, SSO_TOKEN_MS_MAX,
     TOKEN_DESCRIPTION_BYTES_MAX, TOKEN_MS, TOKEN_MS_MAX, TOKENS_OF_USER_MAX, USERS_MAX,
 };
+use crate::notifications::EventKind;
 
 impl Tx<'_> {
     fn check_new_user(&self, name: &str) -> Result<(), ApiError> {
@@ -47,13 +49,19 @@ impl Tx<'_> {
         };
         self.state.users.insert(name.clone(), user);
         let message = format!("{} created the user {name}", self.caller);
-        self.user_event("user.created", &name, message);
+        self.user_event(event_kind!("user.created"), &name, message);
         self.user_response(&name)
     }
 
     pub(crate) fn change_user(&mut self, asked: &ChangeUserRequest) -> Applied {
         let name = &asked.name;
         let known = self.known_user("name", name)?;
+        let is_own_password = !asked.replaced_hash.is_empty();
+        // The leader verified the current password before it proposed this command.
+        if is_own_password && known.password_hash != asked.replaced_hash {
+            let message = "the password was changed meanwhile: enter the current one";
+            return Err(invalid("current_password", message.to_owned()));
+        }
         let mut user = known.clone();
         let mut changes = Vec::new();
         if asked.set_roles {
@@ -92,13 +100,14 @@ impl Tx<'_> {
             };
             self.check_user_keeps_an_admin(field, name, Some(&user))?;
             if asked.password.is_some() || user.disabled {
-                self.state
-                    .tokens
-                    .retain(|_, token| token.user != *name || !token.session);
+                let kept_id = is_own_password.then_some(self.token);
+                self.state.tokens.retain(|_, token| {
+                    token.user != *name || !token.session || kept_id == Some(token.id.as_str())
+                });
             }
             self.state.users.insert(name.clone(), user);
             let message = format!("{} changed the user {name}: {}", self.caller, changes.join(", "));
-            self.user_event("user.changed", name, message);
+            self.user_event(event_kind!("user.changed"), name, message);
         }
         self.user_response(name)
     }
@@ -111,7 +120,7 @@ impl Tx<'_> {
         self.state.users.remove(name);
         self.state.tokens.retain(|_, token| token.user != *name);
         let message = format!("{} deleted the user {name}", self.caller);
-        self.user_event("user.deleted", name, message);
+        self.user_event(event_kind!("user.deleted"), name, message);
         response
     }
 
@@ -157,8 +166,8 @@ impl Tx<'_> {
         if self.state.user(&user.name) != Some(&user) {
             let name = user.name.clone();
             let kind = match self.state.users.insert(name.clone(), user) {
-                Some(_) => "user.changed",
-                None => "user.created",
+                Some(_) => event_kind!("user.changed"),
+                None => event_kind!("user.created"),
             };
             self.user_event(kind, &name, format!("{name} got its roles by single sign-on"));
         }
@@ -275,7 +284,7 @@ impl Tx<'_> {
         })
     }
 
-    fn user_event(&mut self, kind: &str, name: &str, message: String) {
+    fn user_event(&mut self, kind: EventKind, name: &str, message: String) {
         self.event(kind, format!("user/{name}"), message);
     }
 

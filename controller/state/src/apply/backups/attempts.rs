@@ -18,6 +18,7 @@ use crate::backups::health::{expected_health, knows_options, may_have_protected}
 use crate::backups::tasks::{
     check_attempt, check_possible, host_for, is_fatal, is_urgent, may_succeed_elsewhere,
 };
+use crate::event_kind;
 use crate::fields::listed;
 use crate::hosts::host_name;
 use crate::levels::{BACKUP_HEALTH, COPY_RULES, KEPT_DATA, PENDING_DETACHES, SAVED_FIREWALLS};
@@ -251,7 +252,7 @@ impl Tx<'_> {
                 // Below `ID_COUNTER`, this event keeps the content id from being reused.
                 let backup = read.backup.clone();
                 let message = format!("{} reads backup {backup}", task.host);
-                self.task_event("backup.reading", task, message.into());
+                self.task_event(event_kind!("backup.reading"), task, message.into());
             }
         }
     }
@@ -450,7 +451,11 @@ impl Tx<'_> {
                 if self.state.feature_level >= COPY_RULES {
                     self.add_task_note(task, &ApiError::new(Code::ImageNotFound, message.as_str()));
                 }
-                self.event("backup.image_missing", format!("image/{image}"), message);
+                self.event(
+                    event_kind!("backup.image_missing"),
+                    format!("image/{image}"),
+                    message,
+                );
             }
         }
     }
@@ -521,7 +526,7 @@ impl Tx<'_> {
                 "{} was being filled from a VM's backup when the cluster was saved, and may be incomplete",
                 volume.name
             );
-            self.record_volume("volume.adopted", volume, message);
+            self.record_volume(event_kind!("volume.adopted"), volume, message);
         }
     }
 }

@@ -14,6 +14,7 @@ use crate::backups::health::{
 };
 use crate::backups::problems::{VmBackups, store_failure};
 use crate::backups::saved::checked_backup;
+use crate::event_kind;
 use crate::levels::BACKUP_HEALTH;
 use crate::limits::NOTED_BACKUPS_MAX;
 use crate::reasons::with_code;
@@ -242,9 +243,12 @@ impl Tx<'_> {
         let before = std::mem::replace(&mut stored.store.get_or_insert_default().failure, failure.clone());
         let (kind, message) = match failure {
             Some(_) if before.is_some() => return,
-            Some(why) => ("backup.store_failed", with_code(&store_failure(name, &why))),
+            Some(why) => (
+                event_kind!("backup.store_failed"),
+                with_code(&store_failure(name, &why)),
+            ),
             None => (
-                "backup.store_recovered",
+                event_kind!("backup.store_recovered"),
                 text!["backup store ", name, " can be opened again"],
             ),
         };
@@ -302,11 +306,11 @@ impl Tx<'_> {
         begun.dedup_by(|later, first| later.kind == first.kind);
         for problem in begun {
             let message = text![problem.kind, ": ", with_code(&problem.reason.unwrap_or_default())];
-            self.record_event("backup.problem", uuid, store, message);
+            self.record_event(event_kind!("backup.problem"), uuid, store, message);
         }
         for kind in before.iter().filter(|kind| !kinds.contains(kind)) {
             self.record_event(
-                "backup.problem_ended",
+                event_kind!("backup.problem_ended"),
                 uuid,
                 store,
                 text!["the problem \"", kind, "\" has ended"],

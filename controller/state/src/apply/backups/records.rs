@@ -14,8 +14,10 @@ use crate::backups::audits::note_slice;
 use crate::backups::due::{due_since, is_pruning_failing};
 use crate::backups::health::{HOUR_MS, is_damage, is_in_doubt, is_lost};
 use crate::backups::tasks::check_possible;
+use crate::event_kind;
 use crate::levels::BACKUP_HEALTH;
 use crate::limits::{BACKUP_HOSTS_TRIED_MAX, DELETED_BACKUP_RECORDS_MAX};
+use crate::notifications::EventKind;
 use crate::reasons::with_code;
 use crate::state::backups::{RecordBy, TaskBy, policy_of, work_of};
 use crate::state::spec_of;
@@ -186,11 +188,11 @@ impl Tx<'_> {
     }
 
     /// Emits an event for the task's VM, or for the backup store if the VM does not exist.
-    pub(super) fn task_event(&mut self, kind: &str, task: &BackupTask, message: Text) {
+    pub(super) fn task_event(&mut self, kind: EventKind, task: &BackupTask, message: Text) {
         self.record_event(kind, &task.uuid, &task.store, message);
     }
 
-    pub(super) fn record_event(&mut self, kind: &str, uuid: &str, store: &str, message: Text) {
+    pub(super) fn record_event(&mut self, kind: EventKind, uuid: &str, store: &str, message: Text) {
         let (name, subject) = match self.state.vm_with_uuid(uuid).map(spec_of) {
             Some(spec) => (spec.name.clone(), format!("vm/{}", spec.name)),
             None => (uuid.to_owned(), format!("backup-store/{store}")),
@@ -212,7 +214,7 @@ impl Tx<'_> {
                 "the audit has found {untracked} changed blocks that were not tracked; backup {} has them, but earlier ones may not",
                 backup.id
             );
-            self.task_event("backup.untracked_blocks", task, message.into());
+            self.task_event(event_kind!("backup.untracked_blocks"), task, message.into());
         }
         let (now_ms, event) = (self.now_ms, self.take_id());
         if let Some(outcome) = self.outcome_mut(task) {
@@ -337,7 +339,7 @@ impl Tx<'_> {
                     let record = self.record_mut(task);
                     (record.failure, record.failed_ms) = (Some(why), now_ms);
                 }
-                "backup.failed"
+                event_kind!("backup.failed")
             }
             Work::Maintain(_) => {
                 let record = self.record_mut(task);
@@ -351,7 +353,7 @@ impl Tx<'_> {
                 } else if !is_in_doubt(record) {
                     (record.maintenance_failure, record.verified_parts) = (Some(why), 0);
                 }
-                "backup.maintenance_failed"
+                event_kind!("backup.maintenance_failed")
             }
         };
         self.task_event(kind, task, message);

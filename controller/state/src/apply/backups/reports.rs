@@ -12,6 +12,7 @@ use crate::apply::{Applied, Tx, applied, bounded};
 use crate::backups::health::{has_losses, knows_options};
 use crate::backups::saved::{checked_backup, is_backup_id};
 use crate::backups::settings::store_fault;
+use crate::event_kind;
 use crate::levels::BACKUP_HEALTH;
 use crate::limits::BACKUP_HOSTS_TRIED_MAX;
 use crate::state::backups::{TaskBy, job_id, work_of};
@@ -155,11 +156,15 @@ impl Tx<'_> {
         }
         self.note_maintenance(&task, work, newest.unwrap_or_default(), is_partial);
         for id in &work.protect {
-            self.task_event("backup.protected", &task, text!["backup ", id, " is protected"]);
+            self.task_event(
+                event_kind!("backup.protected"),
+                &task,
+                text!["backup ", id, " is protected"],
+            );
         }
         for id in &work.unprotect {
             self.task_event(
-                "backup.unprotected",
+                event_kind!("backup.unprotected"),
                 &task,
                 text!["backup ", id, " is no longer protected"],
             );
@@ -169,7 +174,7 @@ impl Tx<'_> {
                 "the deleted VM's backups have expired ({} deleted)",
                 result.deleted
             );
-            self.task_event("backup.expired", &task, message.into());
+            self.task_event(event_kind!("backup.expired"), &task, message.into());
         }
         self.state.backups.tasks.remove(&task.number);
     }

@@ -30,6 +30,7 @@ use crate::backups::saved::Saved;
 use crate::backups::tasks::image_hosts;
 use crate::backups::tasks::is_private_copy;
 use crate::conflicts::{Intent, check_free, check_name_not_restored};
+use crate::event_kind;
 use crate::fields::{self, invalid, listed, quoted};
 use crate::levels::{BACKUP_HEALTH, COPY_RULES, VOLUME_ORIGINS};
 use crate::limits::DISKS_MAX;
@@ -469,7 +470,7 @@ impl Tx<'_> {
             "{name} has the disks of backup {} in store {}",
             saved.backup.id, task.store
         );
-        self.vm_event("vm.restored", name, message);
+        self.vm_event(event_kind!("vm.restored"), name, message);
         notes.extend(self.report_zeroed(name, task, &names));
         Ok(CommandResponse { notes, ..applied() })
     }
@@ -495,7 +496,7 @@ impl Tx<'_> {
             task.store,
             listed(&volumes)
         );
-        self.vm_event("vm.restored", name, message);
+        self.vm_event(event_kind!("vm.restored"), name, message);
         let mut notes = self.report_zeroed(name, task, &names);
         notes.extend(pool_note(asked, saved, task));
         notes.extend(of_sizes);

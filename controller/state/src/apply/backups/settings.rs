@@ -10,9 +10,11 @@ use drover_proto::{ApiError, Code, text};
 
 use crate::apply::{Applied, Tx, applied};
 use crate::backups::settings::{check_enabled, checked_policy, checked_store};
+use crate::event_kind;
 use crate::fields::{self, invalid, quoted};
 use crate::levels::BACKUP_HEALTH;
 use crate::limits::BACKUP_POLICIES_MAX;
+use crate::notifications::EventKind;
 use crate::reasons::with_code;
 use crate::state::backups::{policy_of, store_of, work_of};
 
@@ -36,12 +38,12 @@ fn in_use(name: &str, user: String) -> ApiError {
 }
 
 impl Tx<'_> {
-    fn store_event(&mut self, kind: &str, name: &str, done: &str) {
+    fn store_event(&mut self, kind: EventKind, name: &str, done: &str) {
         let message = format!("{} {done} the backup store {name}", self.caller);
         self.event(kind, format!("backup-store/{name}"), message);
     }
 
-    fn policy_event(&mut self, kind: &str, name: &str, done: &str) {
+    fn policy_event(&mut self, kind: EventKind, name: &str, done: &str) {
         let message = format!("{} {done} the backup policy {name}", self.caller);
         self.event(kind, format!("backup-policy/{name}"), message);
     }
@@ -66,8 +68,8 @@ impl Tx<'_> {
         }
         self.state.backups.stores.insert(name.clone(), stored);
         match request.replace {
-            true => self.store_event("backup.store_changed", &name, "changed"),
-            false => self.store_event("backup.store_added", &name, "added"),
+            true => self.store_event(event_kind!("backup.store_changed"), &name, "changed"),
+            false => self.store_event(event_kind!("backup.store_added"), &name, "added"),
         }
         Ok(store_response(store))
     }
@@ -109,7 +111,7 @@ impl Tx<'_> {
         }
         self.forget_backups_in(name)?;
         self.state.backups.stores.remove(name);
-        self.store_event("backup.store_removed", name, "removed");
+        self.store_event(event_kind!("backup.store_removed"), name, "removed");
         Ok(store_response(store))
     }
 
@@ -185,8 +187,8 @@ impl Tx<'_> {
         stored.policy = Some(policy.clone());
         self.state.backups.policies.insert(name.clone(), stored);
         match request.replace {
-            true => self.policy_event("backup.policy_changed", &name, "changed"),
-            false => self.policy_event("backup.policy_created", &name, "created"),
+            true => self.policy_event(event_kind!("backup.policy_changed"), &name, "changed"),
+            false => self.policy_event(event_kind!("backup.policy_created"), &name, "created"),
         }
         Ok(policy_response(policy))
     }
@@ -199,7 +201,7 @@ impl Tx<'_> {
             |record| record.outcomes.iter().any(|of| of.policy == request.name),
             |record| record.outcomes.retain(|of| of.policy != request.name),
         );
-        self.policy_event("backup.policy_deleted", &request.name, "deleted");
+        self.policy_event(event_kind!("backup.policy_deleted"), &request.name, "deleted");
         Ok(policy_response(policy_of(&stored).clone()))
     }
 
@@ -215,7 +217,7 @@ impl Tx<'_> {
             let last_run_ms = &mut stored.policy.get_or_insert_default().last_run_ms;
             stored.previous_run_ms = std::mem::replace(last_run_ms, advance.to_ms);
             stored.previous_run = std::mem::replace(&mut stored.run, self.take_id());
-            self.policy_event("backup.policy_run", name, "began a run of");
+            self.policy_event(event_kind!("backup.policy_run"), name, "began a run of");
         }
         self.state.backups.policies.insert(name.clone(), stored);
         Ok(applied())
@@ -237,7 +239,7 @@ impl Tx<'_> {
         if let Some(why) = failure.filter(|_| before.is_none()) {
             let message = text!["the backup of the cluster's state has failed: ", with_code(&why)];
             self.event(
-                "backup.cluster_failed",
+                event_kind!("backup.cluster_failed"),
                 format!("backup-store/{}", note.store),
                 message,
             );

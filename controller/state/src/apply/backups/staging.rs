@@ -21,6 +21,7 @@ use crate::apply::{Applied, Tx};
 use crate::backups::pools::choose_pools;
 use crate::backups::saved::Saved;
 use crate::backups::tasks::{check_possible, new_task};
+use crate::event_kind;
 use crate::fields::{self, invalid};
 use crate::hosts::has_pool;
 use crate::levels::{SAVED_VOLUME_OWNERS, VOLUME_ORIGINS};
@@ -181,7 +182,7 @@ impl Tx<'_> {
                 ranges.join(", ")
             );
             notes.push(ApiError::new(Code::RangeZeroed, message.as_str()).to_reason());
-            self.vm_event("backup.restored_with_damage", vm, message);
+            self.vm_event(event_kind!("backup.restored_with_damage"), vm, message);
         }
         notes
     }
@@ -219,7 +220,7 @@ impl Tx<'_> {
             volume.kept_for = labels.to_vec();
         }
         let message = format!("{} created {name} from a backup", self.caller);
-        self.record_volume("volume.created", volume, message);
+        self.record_volume(event_kind!("volume.created"), volume, message);
         Ok(name)
     }
 

@@ -15,6 +15,7 @@ use drover_proto::{ApiError, Code, text};
 use super::records::{check_revision, conflict};
 use super::validate;
 use crate::apply::{Applied, Tx, bounded, reason};
+use crate::event_kind;
 use crate::fields::{check_count, invalid, non_empty_or};
 use crate::hosts::is_own_drain;
 use crate::limits::CEPH_DAEMONS_MAX;
@@ -90,7 +91,7 @@ impl Tx<'_> {
             DrainPhase::Moving => {
                 if drain.ceph_obstacle.replace(why.clone()).is_none() {
                     self.event(
-                        "ceph.drain_waits",
+                        event_kind!("ceph.drain_waits"),
                         subject,
                         text!["the drain of ", host, " cannot end yet: ", &why],
                     );
@@ -104,7 +105,7 @@ impl Tx<'_> {
                 drain.set_phase(DrainPhase::Failed);
                 (drain.reason, drain.changed_ms) = (Some(why.clone()), now_ms);
                 self.event(
-                    "ceph.drain_unsafe",
+                    event_kind!("ceph.drain_unsafe"),
                     subject,
                     text![host, " is no longer safe to reboot: ", &why],
                 );
@@ -148,7 +149,7 @@ impl Tx<'_> {
         });
         self.store_ceph(ceph);
         self.host_event(
-            "ceph.permit_taken",
+            event_kind!("ceph.permit_taken"),
             host,
             format!("{host} took the maintenance permit"),
         );
@@ -207,7 +208,7 @@ impl Tx<'_> {
             drain.ceph_cleared = false;
         }
         self.host_event(
-            "ceph.permit_returned",
+            event_kind!("ceph.permit_returned"),
             &host,
             format!("{host} returned the maintenance permit"),
         );

@@ -7,6 +7,7 @@ use drover_proto::{ApiError, Code};
 use super::records::{assign_pool, cluster_entry, conflict, managed_mut, position, put};
 use super::validate::{self, require};
 use crate::apply::{Applied, Tx, applied};
+use crate::event_kind;
 use crate::fields::{check_count, invalid, non_empty_or, quoted};
 use crate::limits::{CEPH_CHANGES_MAX, CEPH_MONITORS_MAX, POOL_DEFAULT};
 use crate::state::State;
@@ -40,13 +41,16 @@ impl Tx<'_> {
         }
         self.store_ceph(ceph);
         if let Some(identity) = new_identity {
-            self.cluster_event("ceph.created", format!("{caller} created Ceph {}", identity.fsid));
+            self.cluster_event(
+                event_kind!("ceph.created"),
+                format!("{caller} created Ceph {}", identity.fsid),
+            );
         }
         for daemon in added {
             let kind = if daemon.is_osd() {
-                "ceph.disk_added"
+                event_kind!("ceph.disk_added")
             } else {
-                "ceph.monitor_added"
+                event_kind!("ceph.monitor_added")
             };
             let message = format!("{caller} added {} on {} to Ceph", daemon.name(), daemon.host);
             self.host_event(kind, &daemon.host, message);

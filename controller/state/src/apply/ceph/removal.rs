@@ -7,6 +7,7 @@ use drover_proto::{ApiError, Code};
 
 use super::records::{conflict, managed_mut, put, unassign_pool};
 use crate::apply::{Applied, Tx, applied};
+use crate::event_kind;
 use crate::fields::{invalid, listed};
 use crate::state::State;
 
@@ -111,10 +112,10 @@ impl Tx<'_> {
 
     fn announce_disk_removal(&mut self, disk: &CephDaemon) {
         let (kind, verb) = match (disk.is_osd(), disk.is_leaving()) {
-            (true, true) => ("ceph.disk_leaving", "started"),
-            (true, false) => ("ceph.disk_returning", "cancelled"),
-            (false, true) => ("ceph.monitor_leaving", "started"),
-            (false, false) => ("ceph.monitor_returning", "cancelled"),
+            (true, true) => (event_kind!("ceph.disk_leaving"), "started"),
+            (true, false) => (event_kind!("ceph.disk_returning"), "cancelled"),
+            (false, true) => (event_kind!("ceph.monitor_leaving"), "started"),
+            (false, false) => (event_kind!("ceph.monitor_returning"), "cancelled"),
         };
         let manner = match (disk.lost, disk.abandon_data) {
             (_, true) => ", and abandoned its data",
@@ -188,7 +189,7 @@ impl Tx<'_> {
                 cluster.fsid,
                 flagged_names(&cluster)
             );
-            self.cluster_event("ceph.flags_left", message);
+            self.cluster_event(event_kind!("ceph.flags_left"), message);
         }
         self.return_needless_permit(ceph);
     }
@@ -205,7 +206,7 @@ impl Tx<'_> {
             "Ceph {} has no pool and no host any more: its records and keys are deleted; stop its remaining daemons on their machines",
             cluster.fsid
         );
-        self.cluster_event("ceph.forgotten", message);
+        self.cluster_event(event_kind!("ceph.forgotten"), message);
         ceph.clusters.retain(|cluster| !cluster.managed);
         ceph.identity = None;
         self.return_needless_permit(ceph);

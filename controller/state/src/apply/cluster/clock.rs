@@ -20,6 +20,7 @@ use drover_proto::revocation::CONTROLLER;
 use drover_proto::v1::{CommandResponse, SetClock};
 
 use crate::apply::{Applied, Tx};
+use crate::event_kind;
 use crate::levels::{CLUSTER_TIME, ID_COUNTER, ISSUE_FLOOR};
 use crate::limits::LOSSES_WITHIN_MS;
 use crate::state::State;
@@ -275,7 +276,7 @@ impl Tx<'_> {
                 "the cluster's time was {} the clocks of most controllers and was corrected; delays keep their length",
                 difference(step_ms.saturating_neg())
             );
-            self.event("cluster.clock_set", subject.clone(), message);
+            self.event(event_kind!("cluster.clock_set"), subject.clone(), message);
         }
         let before = std::mem::take(&mut self.state.clock.skewed);
         for (name, skew_ms) in set.skews.iter().map(|skew| (&skew.controller, skew.skew_ms)) {
@@ -284,14 +285,14 @@ impl Tx<'_> {
                     "the clock of controller {name} is {} the cluster's time: check its time synchronization",
                     difference(skew_ms)
                 );
-                self.event("cluster.clock_skew", subject.clone(), message);
+                self.event(event_kind!("cluster.clock_skew"), subject.clone(), message);
             }
             self.state.clock.skewed.push(name.clone());
         }
         for name in before {
             if !self.state.clock.skewed.contains(&name) {
                 let message = format!("the clock skew of controller {name} has ended");
-                self.event("cluster.clock_skew_ended", subject.clone(), message);
+                self.event(event_kind!("cluster.clock_skew_ended"), subject.clone(), message);
             }
         }
         Ok(CommandResponse::default())

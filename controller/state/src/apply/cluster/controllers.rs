@@ -16,8 +16,10 @@ use drover_proto::v1::{
 use drover_proto::{ApiError, Code};
 
 use crate::apply::{Applied, Tx, applied};
+use crate::event_kind;
 use crate::fields::{self, invalid, quoted};
 use crate::limits::{CONTROLLERS_AWAITED_MAX, TEXT_BYTES_MAX};
+use crate::notifications::EventKind;
 use crate::state::State;
 
 impl State {
@@ -89,7 +91,7 @@ impl Tx<'_> {
             replaced => format!(" in place of {replaced}"),
         };
         let message = format!("{} added the controller {}{instead}", self.caller, asked.name);
-        self.controller_event("controller.awaited", &asked.name, message);
+        self.controller_event(event_kind!("controller.awaited"), &asked.name, message);
         Ok(awaited_response(awaited))
     }
 
@@ -108,7 +110,7 @@ impl Tx<'_> {
         let response = awaited_response(awaited.clone());
         if is_new {
             let message = format!("controller {} has joined and is catching up", asked.name);
-            self.controller_event("controller.joining", &asked.name, message);
+            self.controller_event(event_kind!("controller.joining"), &asked.name, message);
         }
         Ok(response)
     }
@@ -117,12 +119,16 @@ impl Tx<'_> {
         self.state.last_controller = self.state.last_controller.max(asked.id);
         self.note_leaving(&asked.name);
         if let Some(awaited) = self.state.awaited_controllers.remove(&asked.id) {
-            self.controller_event("controller.settled", &awaited.name, asked.message.clone());
+            self.controller_event(
+                event_kind!("controller.settled"),
+                &awaited.name,
+                asked.message.clone(),
+            );
         }
         Ok(applied())
     }
 
-    fn controller_event(&mut self, kind: &str, name: &str, message: String) {
+    fn controller_event(&mut self, kind: EventKind, name: &str, message: String) {
         self.event(kind, format!("controller/{name}"), message);
     }
 }

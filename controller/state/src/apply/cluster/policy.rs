@@ -7,6 +7,7 @@ use drover_proto::v1::{
 use drover_proto::{ApiError, Code};
 
 use crate::apply::{Applied, Tx, applied};
+use crate::event_kind;
 use crate::fields::check_range;
 use crate::limits::BANDWIDTH_MIB_S_MAX;
 use crate::migrations::host_bandwidth::LIMIT_EVENT;
@@ -34,7 +35,7 @@ impl Tx<'_> {
         let message = format!("{} set the labels of {name}: {}", self.caller, labels.join(", "));
         host.labels = labels;
         host.changed_ms = self.now_ms;
-        self.host_event("host.labels", name, message);
+        self.host_event(event_kind!("host.labels"), name, message);
     }
 
     pub(crate) fn set_host_bandwidth(&mut self, asked: &SetHostBandwidthRequest) -> Applied {
@@ -64,7 +65,7 @@ impl Tx<'_> {
                 if policy.enforce { ", enforced" } else { "" },
                 policy.balance
             );
-            self.cluster_event("cluster.policy", message);
+            self.cluster_event(event_kind!("cluster.policy"), message);
         }
         Ok(applied())
     }
@@ -85,7 +86,7 @@ impl Tx<'_> {
                 "{} gave the certificate authority to the controllers: {what}",
                 self.caller
             );
-            self.cluster_event("cluster.authority", message);
+            self.cluster_event(event_kind!("cluster.authority"), message);
         }
         Ok(applied())
     }

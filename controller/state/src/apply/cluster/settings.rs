@@ -16,6 +16,7 @@ use drover_proto::v1::{
 use drover_proto::{ApiError, Code};
 
 use crate::apply::{Applied, Tx, applied};
+use crate::event_kind;
 use crate::fields::{check_range, invalid, listed};
 use crate::hosts::host_name;
 use crate::hosts::terms::has_witnesses;
@@ -99,7 +100,7 @@ impl Tx<'_> {
             if choice != self.state.witness_choice() {
                 let message = format!("{} chose the witnesses: {}", self.caller, describe(&choice));
                 self.state.witness_choice = Some(choice).into();
-                self.cluster_event("cluster.settings", message);
+                self.cluster_event(event_kind!("cluster.settings"), message);
             }
         }
         if settings == self.state.settings {
@@ -138,7 +139,7 @@ impl Tx<'_> {
             settings.start_delay_ms,
             settings.migration_policy.unwrap_or_default()
         );
-        self.cluster_event("cluster.settings", message);
+        self.cluster_event(event_kind!("cluster.settings"), message);
         Ok(applied())
     }
 
@@ -161,7 +162,7 @@ impl Tx<'_> {
                 "the earlier leases have expired: a silent host is now declared down after {} ms",
                 self.state.host_timeout_ms()
             );
-            self.cluster_event("cluster.lease_changed", message);
+            self.cluster_event(event_kind!("cluster.lease_changed"), message);
         }
         Ok(applied())
     }

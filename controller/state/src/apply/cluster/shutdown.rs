@@ -8,6 +8,7 @@ use drover_proto::v1::{
 
 use crate::apply::vms::restarts::explain_restart;
 use crate::apply::{Applied, Tx, applied, reason};
+use crate::event_kind;
 use crate::fields::{invalid, listed};
 use crate::hosts::cluster_shutdown::{Step, progress, step_at};
 use crate::hosts::{drain_phase, host_name};
@@ -39,7 +40,7 @@ impl Tx<'_> {
             ..ClusterShutdown::default()
         });
         let message = format!("{} requested a shutdown of the cluster", self.caller);
-        self.cluster_event("cluster.shutdown", message.clone());
+        self.cluster_event(event_kind!("cluster.shutdown"), message.clone());
         let why = reason(Code::ClusterShutdown, message);
         let migrating: Vec<String> = self
             .state
@@ -69,9 +70,9 @@ impl Tx<'_> {
                     shutdown.set_phase(phase);
                 }
                 let (kind, message) = match phase {
-                    ShutdownPhase::Stopped => ("cluster.stopped", self.stopped_message()),
+                    ShutdownPhase::Stopped => (event_kind!("cluster.stopped"), self.stopped_message()),
                     _ => (
-                        "cluster.shutdown",
+                        event_kind!("cluster.shutdown"),
                         "a lost host has returned: its guests are shut down".to_owned(),
                     ),
                 };
@@ -107,7 +108,7 @@ impl Tx<'_> {
             .shutdown()
             .map_or(SHUTDOWN_MS, |shutdown| shutdown.force_after_ms);
         self.vm_event(
-            "vm.shutdown",
+            event_kind!("vm.shutdown"),
             name,
             format!("{name} is shut down with the cluster"),
         );
@@ -158,7 +159,7 @@ impl Tx<'_> {
             }
         });
         self.cluster_event(
-            "cluster.started",
+            event_kind!("cluster.started"),
             format!("{cause}: the VMs start again in the order of their priority"),
         );
     }

@@ -21,6 +21,7 @@ use drover_proto::{ApiError, Code};
 
 use super::bmc_identity::{check_bmc_identity, new_bmc};
 use crate::apply::{Applied, Tx, bounded};
+use crate::event_kind;
 use crate::fields;
 use crate::hosts::check_not_switching_off;
 use crate::levels::{SELECTIVE_FENCING, SWITCH_ONS};
@@ -141,7 +142,7 @@ impl Tx<'_> {
                 "{caller} set the BMC of {name} to {url}: the cluster switches the host off when it is lost"
             )
         };
-        self.host_event("host.bmc", name, message);
+        self.host_event(event_kind!("host.bmc"), name, message);
         self.compare_bmcs();
         self.store_host_labels(name, labels);
         if is_down && asked.url.is_empty() {
@@ -163,7 +164,7 @@ impl Tx<'_> {
             // Keep the first reading: a later leader repeats the order, and may find the host already switched off.
             bmc.found_off = order.found_off;
             let message = format!("{name} is lost with VMs: its BMC switches it off");
-            self.host_event("host.switching_off", name, message);
+            self.host_event(event_kind!("host.switching_off"), name, message);
         }
         Ok(self.host_response(name))
     }
@@ -205,7 +206,7 @@ impl Tx<'_> {
             if !must_stay_on {
                 message = format!("{message}. After it is off, run `ctl host confirm-off {name}`");
             }
-            self.host_event("host.not_switched_off", name, message);
+            self.host_event(event_kind!("host.not_switched_off"), name, message);
             self.finish_leased_stops(name);
             return Ok(self.host_response(name));
         }
@@ -215,7 +216,7 @@ impl Tx<'_> {
             let message = format!(
                 "{name} stays off, because its BMC reported it off before the cluster acted. Switch it on by hand"
             );
-            self.host_event("host.left_off", name, message);
+            self.host_event(event_kind!("host.left_off"), name, message);
         }
         for vm in self.unreachable_vms_on(name) {
             let about = self.vm_mut(&vm);
@@ -237,7 +238,7 @@ impl Tx<'_> {
         }
         bmc.switching_off_ms = 0;
         let message = format!("{name} is not switched off, because no VM depends on it any more");
-        self.host_event("host.left_on", name, message);
+        self.host_event(event_kind!("host.left_on"), name, message);
         Ok(self.host_response(name))
     }
 
@@ -266,9 +267,13 @@ impl Tx<'_> {
                 "{name} could not be switched on again: {}. Switch it on by hand",
                 bounded(why).message
             );
-            self.host_event("host.not_switched_on", name, message);
+            self.host_event(event_kind!("host.not_switched_on"), name, message);
         } else {
-            self.host_event("host.switched_on", name, format!("{name} was switched on again"));
+            self.host_event(
+                event_kind!("host.switched_on"),
+                name,
+                format!("{name} was switched on again"),
+            );
         }
         Ok(self.host_response(name))
     }

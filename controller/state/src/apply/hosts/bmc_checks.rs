@@ -6,6 +6,7 @@ use prost::Message;
 
 use super::bmc_identity::changed_bmc_system;
 use crate::apply::{Applied, Tx, bounded};
+use crate::event_kind;
 use crate::state::State;
 use crate::state::digest::digest;
 
@@ -63,13 +64,16 @@ impl Tx<'_> {
         if std::mem::replace(&mut bmc.check_problem, problem.clone()) != problem {
             let (kind, message) = match problem {
                 Some(why) => (
-                    "host.bmc_unusable",
+                    event_kind!("host.bmc_unusable"),
                     format!(
                         "{name} could not be switched off if it were lost: {}",
                         why.message
                     ),
                 ),
-                None => ("host.bmc_usable", format!("the BMC of {name} works again")),
+                None => (
+                    event_kind!("host.bmc_usable"),
+                    format!("the BMC of {name} works again"),
+                ),
             };
             self.host_event(kind, name, message);
         }

@@ -4,6 +4,7 @@ use drover_proto::v1::{Bmc, BmcIdentity, BmcSystem, SetHostBmcRequest};
 use drover_proto::{ApiError, Code};
 
 use crate::apply::Tx;
+use crate::event_kind;
 use crate::fields;
 use crate::hosts::bmc_identity::{Inventory, digest_of_ids};
 use crate::hosts::hardware_id::cleaned;
@@ -85,10 +86,10 @@ impl Tx<'_> {
                 let message = format!(
                     "the BMC of {name} is not used, because it may control another machine: {detail}"
                 );
-                self.host_event("host.bmc_mismatch", &name, message);
+                self.host_event(event_kind!("host.bmc_mismatch"), &name, message);
             } else if was_mismatch {
                 let message = format!("the BMC of {name} is used again: {detail}");
-                self.host_event("host.bmc_mismatch_ended", &name, message);
+                self.host_event(event_kind!("host.bmc_mismatch_ended"), &name, message);
             }
         }
     }

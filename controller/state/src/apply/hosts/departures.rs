@@ -13,6 +13,7 @@ use drover_proto::v1::{
 use drover_proto::{ApiError, Code};
 
 use crate::apply::{Applied, Tx};
+use crate::event_kind;
 use crate::hosts::cluster_shutdown::VMS_AT_ONCE_MAX;
 use crate::hosts::drain_phase;
 use crate::levels::DEPARTURES;
@@ -68,7 +69,7 @@ impl Tx<'_> {
             let message = format!(
                 "{host} is being switched off, which ends the controllers' quorum: highly available VMs are shut down until it is back"
             );
-            self.host_event("host.ends_quorum", host, message);
+            self.host_event(event_kind!("host.ends_quorum"), host, message);
         }
         for name in names {
             // Ignore the error: the shutdown is rejected only for a VM that is being deleted.

@@ -9,6 +9,7 @@ use drover_proto::v1::{
 use drover_proto::{ApiError, Code, text};
 
 use crate::apply::{Applied, Tx, bounded, reason};
+use crate::event_kind;
 use crate::fields::{invalid, quoted};
 use crate::hosts::drain_phase;
 use crate::levels::{ALL_CONFLICTS, HOST_DATA};
@@ -122,7 +123,7 @@ impl Tx<'_> {
         });
         if let Some(why) = why.filter(|why| since_ms.is_none() && !is_wait(why)) {
             let message = text!["data cannot leave ", name, ": ", &why];
-            self.event("host.data_stuck", format!("host/{name}"), message);
+            self.event(event_kind!("host.data_stuck"), format!("host/{name}"), message);
         }
         Ok(self.host_response(name))
     }

@@ -22,6 +22,7 @@ use drover_proto::{ApiError, Code};
 use super::drain_data::forget_data;
 use crate::apply::vms::restarts::explain_restart;
 use crate::apply::{Applied, Tx, bounded, reason};
+use crate::event_kind;
 use crate::fields::{self, invalid, listed, quoted};
 use crate::hosts::{drain_phase, is_own_drain};
 use crate::levels::{ALL_CONFLICTS, DEPARTURES, DRAINS_YIELD, LATER_DECISIONS};
@@ -75,7 +76,11 @@ impl Tx<'_> {
             } else {
                 format!(": {why}")
             };
-            self.host_event("host.cordoned", name, format!("{caller} cordoned {name}{why}"));
+            self.host_event(
+                event_kind!("host.cordoned"),
+                name,
+                format!("{caller} cordoned {name}{why}"),
+            );
         }
     }
 
@@ -99,7 +104,11 @@ impl Tx<'_> {
         }
         if host.cordon.take().is_some() {
             let caller = self.caller;
-            self.host_event("host.uncordoned", name, format!("{caller} uncordoned {name}"));
+            self.host_event(
+                event_kind!("host.uncordoned"),
+                name,
+                format!("{caller} uncordoned {name}"),
+            );
         }
         Ok(self.host_response(name))
     }
@@ -179,7 +188,7 @@ impl Tx<'_> {
         self.cordon(name, &asked.reason);
         if !is_draining {
             self.host_event(
-                "host.draining",
+                event_kind!("host.draining"),
                 name,
                 format!("{caller} started a drain of {name}"),
             );
@@ -187,7 +196,7 @@ impl Tx<'_> {
         if skips_gate {
             self.skip_ceph_gate(name);
             let message = format!("{caller} lets the drain of {name} end without asking Ceph");
-            self.host_event("ceph.gate_ignored", name, message);
+            self.host_event(event_kind!("ceph.gate_ignored"), name, message);
         }
         Ok(self.host_response(name))
     }
@@ -215,7 +224,7 @@ impl Tx<'_> {
         let message = format!(
             "{caller} aborted the drain of {name}: migrated VMs stay where they are, and {name} stays cordoned"
         );
-        self.host_event("host.drain_aborted", name, message);
+        self.host_event(event_kind!("host.drain_aborted"), name, message);
         let leaving: Vec<String> = self
             .state
             .active_migrations()
@@ -289,7 +298,7 @@ impl Tx<'_> {
         }
         let message =
             format!("{caller} ended the maintenance of {name}; {coming} VMs return from other hosts");
-        self.host_event("host.restored", name, message);
+        self.host_event(event_kind!("host.restored"), name, message);
         self.recall_gateways(name);
         Ok(self.host_response(name))
     }
@@ -304,7 +313,7 @@ impl Tx<'_> {
         if note.stays && phase == DrainPhase::Returning {
             if let Some(why) = &note.reason {
                 let message = format!("{} does not return to {name}: {}", note.vm, why.message);
-                self.host_event("host.vm_stays", name, message);
+                self.host_event(event_kind!("host.vm_stays"), name, message);
                 self.note_staying_vm(name, &note.vm);
             }
             self.remove_drained_vm(name, &note.vm);
@@ -329,7 +338,7 @@ impl Tx<'_> {
             (entry.reason, entry.since_ms) = (note.reason.as_ref().map(bounded), now_ms);
             if let (Some(why), DrainPhase::Moving) = (&note.reason, phase) {
                 let message = format!("{} cannot leave {name}: {}", note.vm, why.message);
-                self.host_event("host.vm_stuck", name, message);
+                self.host_event(event_kind!("host.vm_stuck"), name, message);
             }
         }
         Ok(self.host_response(name))
@@ -408,8 +417,8 @@ impl Tx<'_> {
             message += &format!("; {warning}");
         }
         let (phase, kind) = match &why {
-            None => (DrainPhase::Empty, "host.empty"),
-            Some(_) => (DrainPhase::Failed, "host.drain_failed"),
+            None => (DrainPhase::Empty, event_kind!("host.empty")),
+            Some(_) => (DrainPhase::Failed, event_kind!("host.drain_failed")),
         };
         if let Some(drain) = self.drain_mut(name) {
             drain.set_phase(phase);

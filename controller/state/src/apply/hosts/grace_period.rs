@@ -14,6 +14,7 @@ use drover_proto::Code;
 use drover_proto::v1::{BeginGracePeriod, CommandResponse, EndGracePeriod, MassLoss, Vm, VmState};
 
 use crate::apply::{Applied, Tx, applied, reason};
+use crate::event_kind;
 use crate::scheduling::fencing::explain_wait;
 use crate::state::{State, host_of};
 use crate::vms::checks::fails_over;
@@ -55,7 +56,7 @@ impl Tx<'_> {
             "{cause}: failover waits {} s for lost hosts to return, and longer while no host answers",
             self.state.grace_period_ms().div_ceil(1_000)
         );
-        self.cluster_event("cluster.failover_paused", message);
+        self.cluster_event(event_kind!("cluster.failover_paused"), message);
         self.explain_waiting_vms();
     }
 
@@ -67,7 +68,7 @@ impl Tx<'_> {
         let none_returned = self.state.mass_loss.is_some_and(|loss| !loss.host_returned);
         self.state.mass_loss = (none_returned && down * 2 > all).then(MassLoss::default);
         let message = format!("the grace period is over: {down} of {all} hosts are down");
-        self.cluster_event("cluster.failover_resumed", message);
+        self.cluster_event(event_kind!("cluster.failover_resumed"), message);
         self.explain_waiting_vms();
         Ok(applied())
     }

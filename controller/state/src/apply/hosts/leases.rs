@@ -14,6 +14,7 @@ use drover_proto::v1::{ConfirmHostOffRequest, RestartPolicy, Vm, VmState};
 use drover_proto::{ApiError, Code};
 
 use crate::apply::{Applied, Tx, reason};
+use crate::event_kind;
 use crate::levels::{FAILOVER, LOST_SHUTDOWNS, OWN_HOST_RESTARTS, RESTORED_LEASES};
 use crate::state::{State, host_of, occupies, spec_of};
 
@@ -85,7 +86,7 @@ impl Tx<'_> {
             placement.installation.clear();
         }
         self.vm_event(
-            "vm.leased",
+            event_kind!("vm.leased"),
             name,
             format!("{name} now has a lease: it starts on another host if its own is lost"),
         );
@@ -128,7 +129,7 @@ impl Tx<'_> {
     /// Handles the confirmation by `who` that the host is powered off and runs no VMs.
     pub(crate) fn on_host_off(&mut self, host: &str, who: &str) {
         let message = format!("{who} confirmed that {host} is off: nothing runs there");
-        self.host_event("host.confirmed_off", host, message);
+        self.host_event(event_kind!("host.confirmed_off"), host, message);
         self.end_post_copy_sources(host);
         self.stop_awaiting_host(host);
         self.end_stray_runs(host, |_| true);
@@ -138,8 +139,10 @@ impl Tx<'_> {
     /// Ends a run that was lost with its host, which is off according to `who`.
     pub(crate) fn release_lost_run(&mut self, name: &str, host: &str, who: &str) {
         if self.end_lost_run(name, format!("{host} is off, confirmed by {who}")) {
+            let message = format!("{name} was interrupted: {host} is off");
+            self.vm_event(event_kind!("vm.interrupted"), name, message);
             let message = format!("{name} may start on another host: {host} is off");
-            self.vm_event("vm.pending", name, message);
+            self.vm_event(event_kind!("vm.pending"), name, message);
         }
     }
 

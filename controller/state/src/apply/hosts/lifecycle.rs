@@ -14,6 +14,7 @@ use super::grace_period::host_down_message;
 use super::leases::host_lost_message;
 use crate::apply::storage::dropped_pools::dropped_pools;
 use crate::apply::{Applied, Tx, applied, reason};
+use crate::event_kind;
 use crate::fields;
 use crate::hosts::identity::{check_host_ids, check_takeover};
 use crate::hosts::{check_not_switching_off, id_changed};
@@ -41,7 +42,7 @@ impl Tx<'_> {
         fields::name("cluster_id", &init.cluster_id)?;
         self.state.settings = validate::settings(init.settings.as_ref())?;
         self.state.cluster_id.clone_from(&init.cluster_id);
-        self.cluster_event("cluster.formed", "the cluster was formed".to_owned());
+        self.cluster_event(event_kind!("cluster.formed"), "the cluster was formed".to_owned());
         Ok(applied())
     }
 
@@ -62,7 +63,7 @@ impl Tx<'_> {
                 self.state.lineage.formed_ms = self.now_ms;
             }
             let message = format!("all controllers support feature level {level}, which is now in use");
-            self.cluster_event("cluster.feature_level", message);
+            self.cluster_event(event_kind!("cluster.feature_level"), message);
             self.assign_uuids();
             self.publish_images_in_use(former_level);
             self.stop_failed_restores(former_level);
@@ -169,7 +170,7 @@ impl Tx<'_> {
             host.set_state(HostState::Up);
             self.state.hosts.insert(name.clone(), host);
             self.refresh_ceph_of(&name);
-            self.host_event("host.registered", &name, format!("{name} joined"));
+            self.host_event(event_kind!("host.registered"), &name, format!("{name} joined"));
             return Ok(self.host_response(&name));
         };
         // A newer timestamp alone is not a change, but is stored so that older registrations in flight are ignored.
@@ -190,7 +191,7 @@ impl Tx<'_> {
         host.changed_ms = self.now_ms;
         self.refresh_ceph_of(&name);
         self.host_event(
-            "host.changed",
+            event_kind!("host.changed"),
             &name,
             format!("{name} reported changed properties"),
         );
@@ -201,7 +202,7 @@ impl Tx<'_> {
             self.host_rebooted(&name);
         } else if is_anew {
             let message = format!("the agent on {name} was reinstalled and does not know its VMs any more");
-            self.host_event("host.reinstalled", &name, message);
+            self.host_event(event_kind!("host.reinstalled"), &name, message);
             let mut vms = self.vms_on(&name);
             vms.retain(|vm| !self.has_agent_back(vm));
             self.fail_runs(vms, &name, "has a reinstalled agent that does not know the VM");
@@ -245,7 +246,7 @@ impl Tx<'_> {
     }
 
     fn on_host_down(&mut self, host: &str, cause: &str) {
-        self.host_event("host.down", host, format!("{host} is down: {cause}"));
+        self.host_event(event_kind!("host.down"), host, format!("{host} is down: {cause}"));
         self.record_host_loss(host);
         self.end_departure(host);
         for name in self.vms_on(host) {
@@ -268,7 +269,11 @@ impl Tx<'_> {
             VmState::Starting | VmState::Running | VmState::Paused => {
                 self.fail_snapshot_of(name, why.clone());
                 self.set_vm_state(name, VmState::Unknown, Some(why));
-                self.vm_event("vm.unknown", name, format!("{name}: its host {host} is down"));
+                self.vm_event(
+                    event_kind!("vm.unknown"),
+                    name,
+                    format!("{name}: its host {host} is down"),
+                );
                 // Restart in priority order during a grace period, because the loss of most hosts may be a power cut.
                 self.vm_mut(name).ordered_start =
                     self.state.feature_level >= AUTOSTART && self.state.grace_period().is_some();
@@ -312,7 +317,11 @@ impl Tx<'_> {
             if host.quarantined_ms != 0 {
                 host.quarantined_ms = now_ms;
             }
-            self.host_event("host.up", &up.host, format!("{} is up again", up.host));
+            self.host_event(
+                event_kind!("host.up"),
+                &up.host,
+                format!("{} is up again", up.host),
+            );
             self.extend_grace_period(&up.host);
         }
         self.end_unreachable(&up.host);
@@ -338,7 +347,7 @@ impl Tx<'_> {
                         None,
                     );
                     self.vm_event(
-                        "vm.resumed",
+                        event_kind!("vm.resumed"),
                         &name,
                         format!("{name}: its host {} is up again", up.host),
                     );
@@ -358,7 +367,7 @@ impl Tx<'_> {
     /// Handles a host reboot by ending all runs on the host.
     fn host_rebooted(&mut self, host: &str) {
         self.host_event(
-            "host.rebooted",
+            event_kind!("host.rebooted"),
             host,
             format!("{host} was rebooted: its VMs have ended"),
         );

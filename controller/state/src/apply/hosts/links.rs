@@ -3,6 +3,7 @@
 use drover_proto::v1::{LostLink, NoteControllerLink, NoteHostLink};
 
 use crate::apply::{Applied, Tx, applied};
+use crate::event_kind;
 use crate::fields;
 use crate::state::State;
 
@@ -25,8 +26,8 @@ impl Tx<'_> {
         if host.lost_link() != lost {
             host.set_lost_link(lost);
             let kind = match lost {
-                LostLink::Unspecified => "host.link_restored",
-                LostLink::First | LostLink::Second => "host.link_lost",
+                LostLink::Unspecified => event_kind!("host.link_restored"),
+                LostLink::First | LostLink::Second => event_kind!("host.link_lost"),
             };
             self.host_event(kind, name, describe(name, lost));
         }
@@ -39,10 +40,10 @@ impl Tx<'_> {
         if self.state.lost_link_of_controller(name) != lost {
             let kind = if lost == LostLink::Unspecified {
                 self.state.controller_links.remove(name);
-                "controller.link_restored"
+                event_kind!("controller.link_restored")
             } else {
                 self.state.controller_links.insert(name.clone(), lost);
-                "controller.link_lost"
+                event_kind!("controller.link_lost")
             };
             self.event(kind, format!("controller/{name}"), describe(name, lost));
         }

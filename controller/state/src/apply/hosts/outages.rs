@@ -5,6 +5,7 @@ use drover_proto::v1::{EvacuateVm, NoteOutage, NoteStrandedVm, Reason, Vm, VmSta
 
 use crate::apply::vms::restarts::explain_restart;
 use crate::apply::{Applied, Tx, bounded, reason};
+use crate::event_kind;
 use crate::hosts::outages::{is_outage, may_end_run};
 use crate::levels::POOL_STALLS;
 use crate::scheduling::placement::select_host;
@@ -23,10 +24,10 @@ impl Tx<'_> {
         }
         host.outage.clone_from(&outage);
         match outage {
-            Some(why) => self.host_event("host.outage", name, why.message),
+            Some(why) => self.host_event(event_kind!("host.outage"), name, why.message),
             None => {
                 let message = format!("{name} no longer reports a lost pool or uplink");
-                self.host_event("host.outage_ended", name, message);
+                self.host_event(event_kind!("host.outage_ended"), name, message);
             }
         }
         // Clear the outage reasons of the host's VMs, because they describe the previous outage.
@@ -63,7 +64,7 @@ impl Tx<'_> {
                 .as_ref()
                 .is_none_or(|known| is_outage(known) && *known != why)
         {
-            self.vm_event("vm.not_evacuated", name, &why);
+            self.vm_event(event_kind!("vm.not_evacuated"), name, &why);
             self.vm_mut(name).reason = Some(why);
         }
         Ok(self.vm_response(name, true))
@@ -98,7 +99,7 @@ impl Tx<'_> {
         let message = format!(
             "{name} is restarted on another host: {host} has lost pool {pool}, and the VM cannot migrate{remedy}"
         );
-        self.vm_event("vm.evacuating", name, message.clone());
+        self.vm_event(event_kind!("vm.evacuating"), name, message.clone());
         self.force_restart(name);
         let why = self.stored(reason(Code::PoolLost, message));
         self.vm_mut(name).reason = Some(why);

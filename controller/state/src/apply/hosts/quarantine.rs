@@ -5,6 +5,7 @@ use drover_proto::Code;
 use drover_proto::v1::{Host, ReleaseHostRequest, VmState};
 
 use crate::apply::{Applied, Tx, reason};
+use crate::event_kind;
 use crate::levels::{FAILOVER, GRACE_PERIODS, WITNESSES};
 use crate::limits::{HOST_LOSSES_MAX, LOSSES_WITHIN_MS, SUSPECT_HOSTS_MAX, SUSPECT_MS};
 use crate::state::{State, host_of};
@@ -63,7 +64,7 @@ impl Tx<'_> {
         let message = format!(
             "{name} was lost {HOST_LOSSES_MAX} times within an hour and is in quarantine: it gets no VMs until it has been up for an hour or you release it: ctl host release {name}"
         );
-        self.host_event("host.quarantined", name, message);
+        self.host_event(event_kind!("host.quarantined"), name, message);
     }
 
     pub(crate) fn release_host(&mut self, release: &ReleaseHostRequest) -> Applied {
@@ -73,7 +74,7 @@ impl Tx<'_> {
             host.lost_ms.clear();
             let caller = self.caller;
             let message = format!("{caller} released {name} from quarantine");
-            self.host_event("host.released", name, message);
+            self.host_event(event_kind!("host.released"), name, message);
         }
         Ok(self.host_response(name))
     }

@@ -9,6 +9,7 @@ use drover_proto::{ApiError, Code, text};
 
 use crate::apply::{Applied, Tx, reason};
 use crate::dependents::{check_host_unused, check_host_without_runs};
+use crate::event_kind;
 use crate::fields::invalid;
 use crate::hosts::has_pool;
 use crate::levels::{HOST_DATA, ISSUE_FLOOR};
@@ -58,7 +59,7 @@ impl Tx<'_> {
             self.fail_imports_without_image(name);
         }
         let message = format!("{caller} removed {name}: its certificate is no longer accepted");
-        self.host_event("host.removed", name, message);
+        self.host_event(event_kind!("host.removed"), name, message);
         self.remove_host_from_ceph(name);
         Ok(answer)
     }
@@ -103,7 +104,7 @@ impl Tx<'_> {
             "{} revoked the certificate of {name}: a machine can join under this name and keep its data",
             self.caller
         );
-        self.host_event("host.revoked", name, message);
+        self.host_event(event_kind!("host.revoked"), name, message);
         Ok(self.host_response(name))
     }
 
@@ -155,7 +156,7 @@ impl Tx<'_> {
         }
         if self.state.volumes.remove(name).is_some() {
             let message = format!("{} abandoned {name} with its host {host}", self.caller);
-            self.event("volume.deleted", format!("volume/{name}"), message);
+            self.event(event_kind!("volume.deleted"), format!("volume/{name}"), message);
         }
     }
 
@@ -172,7 +173,7 @@ impl Tx<'_> {
             "{} abandoned {} of {} with its host {host}",
             self.caller, snapshot.name, snapshot.vm
         );
-        self.snapshot_event("deleted", number, message);
+        self.snapshot_event(event_kind!("snapshot.deleted"), number, message);
         self.state.snapshots.remove(&number);
     }
 
@@ -197,7 +198,7 @@ impl Tx<'_> {
             let why = self.stored(reason(Code::ImageNotFound, message));
             let message = text!["the import into ", &volume.name, " has failed: ", with_code(&why)];
             volume.reason = Some(why);
-            self.record_volume("volume.failed", volume, message);
+            self.record_volume(event_kind!("volume.failed"), volume, message);
         }
     }
 }

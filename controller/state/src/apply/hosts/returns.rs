@@ -13,6 +13,7 @@ use drover_proto::Code;
 use drover_proto::v1::{DrainPhase, DrainedVm, Migration};
 
 use crate::apply::{Tx, reason};
+use crate::event_kind;
 use crate::hosts::{drain_phase, host_name};
 use crate::levels::{DRAINS_YIELD, LATER_DECISIONS};
 use crate::scheduling::drain_waits::is_restarting;
@@ -152,7 +153,7 @@ impl Tx<'_> {
         if drain.vms.is_empty() && drain.phase() == DrainPhase::Returning {
             host.drain = None;
             let message = format!("all VMs that return to {name} are back");
-            self.host_event("host.returned", name, message);
+            self.host_event(event_kind!("host.returned"), name, message);
         }
     }
 }

@@ -13,6 +13,7 @@ use drover_proto::v1::{ExpireRuns, FenceHostRequest, Host, HostState, NoteUnreac
 use drover_proto::{ApiError, Code};
 
 use crate::apply::{Applied, Tx, bounded};
+use crate::event_kind;
 use crate::hosts::check_not_switching_off;
 use crate::scheduling::fencing::runs_to_end;
 
@@ -41,7 +42,7 @@ impl Tx<'_> {
         if earlier.is_none() {
             host.changed_ms = now_ms;
         }
-        self.host_event("host.unreachable", name, fault.message.clone());
+        self.host_event(event_kind!("host.unreachable"), name, fault.message.clone());
         if lacks_witnesses {
             self.schedule_switch_off(name);
         }
@@ -67,7 +68,11 @@ impl Tx<'_> {
             (host.unreachable, host.fenced_ms, host.changed_ms) = (None, 0, self.now_ms);
             withdraw_switch_off(host);
         }
-        self.host_event("host.reachable", name, format!("{name} is reachable again"));
+        self.host_event(
+            event_kind!("host.reachable"),
+            name,
+            format!("{name} is reachable again"),
+        );
         self.announce_kept_data(name);
     }
 
@@ -76,7 +81,11 @@ impl Tx<'_> {
         for run in runs_to_end(self.state, host, runs) {
             let name = &run.vm;
             if self.end_lost_run(name, because.clone()) {
-                self.vm_event("vm.failover", name, format!("{name} is restarted: {because}"));
+                self.vm_event(
+                    event_kind!("vm.failover"),
+                    name,
+                    format!("{name} is restarted: {because}"),
+                );
             }
         }
         Ok(self.host_response(host))
@@ -96,7 +105,7 @@ impl Tx<'_> {
             host.fenced_ms = now_ms.max(1);
             let message =
                 format!("{caller} fences {name}: its witnesses stop extending the leases of its guests");
-            self.host_event("host.fencing", name, message);
+            self.host_event(event_kind!("host.fencing"), name, message);
         }
         Ok(self.host_response(name))
     }

@@ -7,6 +7,7 @@ use drover_proto::v1::{
 };
 
 use crate::apply::{Applied, Tx, applied};
+use crate::event_kind;
 use crate::fields::{self, invalid};
 use crate::hosts::terms::{check_addrs, has_keeper, latest_number};
 use crate::levels::WITNESS_CHOICE;
@@ -57,7 +58,7 @@ impl Tx<'_> {
             ),
             false => format!("the witnesses are now {}", names.join(", ")),
         };
-        self.cluster_event("cluster.witnesses", message);
+        self.cluster_event(event_kind!("cluster.witnesses"), message);
         Ok(applied())
     }
 

@@ -11,8 +11,10 @@ use drover_proto::v1::{
 use drover_proto::{ApiError, Code, text};
 
 use crate::apply::{Tx, bounded, reason};
+use crate::event_kind;
 use crate::fields::listed;
 use crate::maintenance::safety::is_left_by_run;
+use crate::notifications::EventKind;
 use crate::state::State;
 
 impl State {
@@ -70,7 +72,7 @@ impl Tx<'_> {
         run.set_state(MaintenanceState::Paused);
         run.reason = Some(why.clone());
         let message = text![format!("maintenance run {} is paused: ", run.number), &why];
-        self.run_event("maintenance.paused", message);
+        self.run_event(event_kind!("maintenance.paused"), message);
     }
 
     /// Fails the host's step, withdraws its order, and pauses the run.
@@ -113,10 +115,10 @@ impl Tx<'_> {
         }
         let cause = (run.reason.as_ref()).map_or_else(Text::default, |why| text!["; ", why]);
         let message = text![run.summary(), cause];
-        self.run_event("maintenance.ended", message);
+        self.run_event(event_kind!("maintenance.ended"), message);
     }
 
-    fn run_event(&mut self, kind: &str, message: impl Into<Text>) {
+    fn run_event(&mut self, kind: EventKind, message: impl Into<Text>) {
         self.event(kind, format!("cluster/{}", self.state.cluster_id), message);
     }
 

@@ -8,6 +8,7 @@ use drover_proto::v1::{
 use drover_proto::{ApiError, Code};
 
 use crate::apply::{Applied, Tx, reason};
+use crate::event_kind;
 use crate::fields::{check_count, check_size, invalid, listed};
 use crate::hosts::{drain_phase, is_drained, is_own_drain};
 use crate::limits::{HOSTS_MAX, MAINTENANCE_RUNS_MAX};
@@ -176,7 +177,7 @@ impl Tx<'_> {
             .maintenance
             .runs
             .push(run.number, run, MAINTENANCE_RUNS_MAX);
-        self.run_event("maintenance.started", message);
+        self.run_event(event_kind!("maintenance.started"), message);
     }
 
     /// Gives the unfinished run to a client with the same command, and resumes it with that client's options.
@@ -280,7 +281,7 @@ impl Tx<'_> {
         }
         if was_paused {
             self.run_event(
-                "maintenance.resumed",
+                event_kind!("maintenance.resumed"),
                 format!("{caller} resumed maintenance run {number}"),
             );
         }
@@ -363,7 +364,7 @@ impl Tx<'_> {
             None => format!("{caller} removed the schedule of maintenance runs"),
         };
         if schedule.is_some() || self.state.maintenance.schedule.is_some() {
-            self.run_event("maintenance.schedule", message);
+            self.run_event(event_kind!("maintenance.schedule"), message);
         }
         self.state.maintenance.schedule = schedule.clone().into();
         let change = MaintenanceScheduleChange {

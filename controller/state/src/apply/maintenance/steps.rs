@@ -11,6 +11,7 @@ use drover_proto::v1::{
 use drover_proto::{ApiError, Code, text};
 
 use crate::apply::{Applied, Tx, applied, bounded, reason};
+use crate::event_kind;
 use crate::hosts::{drain_phase, id_changed};
 use crate::maintenance::health::{check_offers, may_give_back, offers};
 use crate::maintenance::reboots::boot_id;
@@ -163,7 +164,7 @@ impl Tx<'_> {
             Step::Downloading => self.order(name, &host, UpdateAction::Download),
             Step::Updating => self.order(name, &host, UpdateAction::Install),
             Step::Rebooting => self.order(name, &host, UpdateAction::Reboot),
-            Step::Done => self.host_event("maintenance.host_done", name, summary),
+            Step::Done => self.host_event(event_kind!("maintenance.host_done"), name, summary),
             _ => {}
         }
         Ok(())

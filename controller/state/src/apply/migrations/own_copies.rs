@@ -10,6 +10,7 @@
 use drover_proto::v1::{MovedDisk, Volume, VolumeMove};
 
 use crate::apply::Tx;
+use crate::event_kind;
 use crate::migrations::own_copies::use_copy;
 use crate::state::{snapshot_number, spec_of};
 use crate::storage::snapshots::{is_unchanged, snapshot_spec};
@@ -43,7 +44,7 @@ impl Tx<'_> {
             "{migration} creates {} as a copy of {}, which other VMs need in pool {}",
             disk.copy, disk.volume, disk.from_pool
         );
-        self.record_volume("volume.created", copy, message);
+        self.record_volume(event_kind!("volume.created"), copy, message);
     }
 
     pub(super) fn commit_own_copy(&mut self, vm: &str, disk: &MovedDisk) {
@@ -61,7 +62,7 @@ impl Tx<'_> {
             "{vm} reads its own copy {} instead of volume {}",
             disk.copy, disk.volume
         );
-        self.vm_event("vm.changed", vm, message);
+        self.vm_event(event_kind!("vm.changed"), vm, message);
     }
 
     /// The number and disk index of each snapshot of the VM that reads the volume's current content.
@@ -81,6 +82,6 @@ impl Tx<'_> {
     pub(crate) fn delete_own_copy(&mut self, name: &str) {
         self.state.volumes.remove(name);
         let message = format!("{name} was deleted, because the migration that was to fill it was aborted");
-        self.event("volume.deleted", format!("volume/{name}"), message);
+        self.event(event_kind!("volume.deleted"), format!("volume/{name}"), message);
     }
 }

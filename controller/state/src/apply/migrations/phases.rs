@@ -21,6 +21,7 @@ use drover_proto::v1::{
 use drover_proto::{ApiError, Code, LOCAL_ADDR, text};
 
 use crate::apply::{Applied, Effect, Tx, bounded, reason};
+use crate::event_kind;
 use crate::fields::quoted;
 use crate::levels::{
     CORDONED_SOURCES, ENDED_SOURCES, FAILOVER, FLUSHES, GUEST_DEVICES, IGNORED_SHUTDOWNS, INDEXED_HISTORY,
@@ -30,6 +31,7 @@ use crate::limits::{MIGRATIONS_ENDED_MAX, RECENT_MOVES_MAX};
 use crate::migrations::moving_disks::Selection;
 use crate::migrations::own_copies::moving_volume;
 use crate::migrations::preflight::{Preflight, post_copy_obstacle, preflight_with, selection_of};
+use crate::notifications::EventKind;
 use crate::reasons::{stored, with_code};
 use crate::requests::validate;
 use crate::state::index::VmBy;
@@ -93,7 +95,7 @@ impl Tx<'_> {
         let caller = self.caller;
         let way = route(&from, &to);
         self.migration_event(
-            "planned",
+            event_kind!("migration.planned"),
             &id,
             format!("{}: {way}, requested by {caller}", plan.vm),
         );
@@ -116,9 +118,9 @@ impl Tx<'_> {
         if from == to && (advance.target_addr.is_empty() || advance.target_addr == migration.target_addr) {
             return Ok(self.migration_response(&advance.id, true));
         }
-        let next = match from {
-            MigrationPhase::Planned => MigrationPhase::Preparing,
-            _ => MigrationPhase::PreCopy,
+        let (next, kind) = match from {
+            MigrationPhase::Planned => (MigrationPhase::Preparing, event_kind!("migration.preparing")),
+            _ => (MigrationPhase::PreCopy, event_kind!("migration.pre_copy")),
         };
         if to != next || from == to {
             let message = format!(
@@ -145,11 +147,7 @@ impl Tx<'_> {
         migration.set_phase(to);
         migration.target_addr.clone_from(addr);
         migration.changed_ms = now_ms;
-        self.migration_event(
-            &phase_name(to).replace('-', "_"),
-            &advance.id,
-            format!("{} is {}", advance.id, phase_name(to)),
-        );
+        self.migration_event(kind, &advance.id, format!("{} is {}", advance.id, phase_name(to)));
         Ok(self.migration_response(&advance.id, true))
     }
 
@@ -184,7 +182,7 @@ impl Tx<'_> {
         let migration = self.migration_mut(id);
         migration.post_copy_wanted = true;
         migration.changed_ms = now_ms;
-        self.migration_event("post_copy_wanted", id, message);
+        self.migration_event(event_kind!("migration.post_copy_wanted"), id, message);
         Ok(self.migration_response(id, true))
     }
 
@@ -300,7 +298,7 @@ impl Tx<'_> {
                 ""
             }
         );
-        self.migration_event("committed", &commit.migration, message);
+        self.migration_event(event_kind!("migration.committed"), &commit.migration, message);
         for disk in &disks {
             if disk.copy.is_empty() {
                 self.commit_move(&disk.volume, &to);
@@ -427,7 +425,7 @@ impl Tx<'_> {
         migration.reason = Some(why.clone());
         migration.changed_ms = now_ms;
         let disks = migration.disks.clone();
-        self.migration_event("aborted", id, message);
+        self.migration_event(event_kind!("migration.aborted"), id, message);
         for disk in &disks {
             self.abort_move(moving_volume(disk), why.clone());
         }
@@ -457,7 +455,7 @@ impl Tx<'_> {
             ],
             (None, None) => format!("{}: {way}, no receipt", migration.vm).into(),
         };
-        self.migration_event("done", id, message);
+        self.migration_event(event_kind!("migration.done"), id, message);
         self.ended(id);
     }
 
@@ -517,8 +515,8 @@ impl Tx<'_> {
             .expect("the migration was looked up in this command")
     }
 
-    fn migration_event(&mut self, what: &str, id: &str, message: impl Into<Text>) {
-        self.event(&format!("migration.{what}"), format!("migration/{id}"), message);
+    fn migration_event(&mut self, kind: EventKind, id: &str, message: impl Into<Text>) {
+        self.event(kind, format!("migration/{id}"), message);
     }
 
     fn migration_response(&self, id: &str, current: bool) -> CommandResponse {

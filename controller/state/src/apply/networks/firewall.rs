@@ -9,9 +9,11 @@ use drover_proto::v1::{
 use drover_proto::{ApiError, Code, text};
 
 use crate::apply::{Applied, Tx, applied};
+use crate::event_kind;
 use crate::firewall::host_problem;
 use crate::firewall::validate::{checked_policy, not_found};
 use crate::levels::FIREWALL;
+use crate::notifications::EventKind;
 use crate::reasons::vm_name;
 use crate::state::{host_of, occupies, spec_of};
 
@@ -35,6 +37,7 @@ impl Tx<'_> {
                 revision: 1,
                 ..policy
             },
+            event_kind!("firewall.created"),
             "created",
         )
     }
@@ -51,17 +54,21 @@ impl Tx<'_> {
             return Err(ApiError::new(Code::Changed, message).field("policy.revision"));
         }
         let revision = current.saturating_add(1);
-        self.store_firewall_policy(FirewallPolicy { revision, ..policy }, "changed")
+        self.store_firewall_policy(
+            FirewallPolicy { revision, ..policy },
+            event_kind!("firewall.changed"),
+            "changed",
+        )
     }
 
     pub(crate) fn delete_firewall_policy(&mut self, asked: &DeleteFirewallPolicyRequest) -> Applied {
         let known = self.state.firewall_policies.get(&asked.name).cloned();
         let policy = known.ok_or_else(|| not_found("name", &asked.name))?;
         self.state.firewall_policies.remove(&asked.name);
-        Ok(self.announce_firewall_policy(policy, "deleted"))
+        Ok(self.announce_firewall_policy(policy, event_kind!("firewall.deleted"), "deleted"))
     }
 
-    fn store_firewall_policy(&mut self, policy: FirewallPolicy, verb: &str) -> Applied {
+    fn store_firewall_policy(&mut self, policy: FirewallPolicy, kind: EventKind, verb: &str) -> Applied {
         // Check only newly selected VMs, so that a host that lost firewall support does not block policy changes.
         let known = self.state.firewall_policies.get(&policy.name);
         for vm in self.state.selected_vms(&policy.vms, None) {
@@ -73,16 +80,21 @@ impl Tx<'_> {
         self.state
             .firewall_policies
             .insert(policy.name.clone(), policy.clone());
-        Ok(self.announce_firewall_policy(policy, verb))
+        Ok(self.announce_firewall_policy(policy, kind, verb))
     }
 
-    fn announce_firewall_policy(&mut self, policy: FirewallPolicy, verb: &str) -> CommandResponse {
+    fn announce_firewall_policy(
+        &mut self,
+        policy: FirewallPolicy,
+        kind: EventKind,
+        verb: &str,
+    ) -> CommandResponse {
         let FirewallPolicy { name, vms, .. } = &policy;
         let message = format!(
             "{} {verb} the firewall policy {name} for VMs with {vms}",
             self.caller
         );
-        self.event(&format!("firewall.{verb}"), format!("firewall/{name}"), message);
+        self.event(kind, format!("firewall/{name}"), message);
         CommandResponse {
             firewall_policy: Some(policy),
             ..applied()

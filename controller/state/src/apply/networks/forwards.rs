@@ -5,6 +5,7 @@ use drover_proto::{ApiError, Code};
 
 use crate::apply::{Applied, Tx};
 use crate::conflicts::{Intent, check_free};
+use crate::event_kind;
 use crate::fields::{check_range, invalid};
 use crate::limits::FORWARDS_MAX;
 use crate::networks::forwards::{check_port, port_text, target_in};
@@ -96,7 +97,7 @@ impl Tx<'_> {
                 network.forwards.retain(|forward| forward.vm != vm);
             }
             let message = format!("the port forwards of {name} to the deleted VM {vm} were removed");
-            self.event("network.changed", format!("network/{name}"), message);
+            self.event(event_kind!("network.changed"), format!("network/{name}"), message);
         }
     }
 }

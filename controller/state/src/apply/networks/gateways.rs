@@ -4,6 +4,7 @@ use drover_proto::v1::command::Kind;
 use drover_proto::v1::{DrainPhase, Network};
 
 use crate::apply::Tx;
+use crate::event_kind;
 use crate::levels::{GATEWAY_CHOICE, NETWORK_OPTIONS, WITNESSES};
 use crate::networks::gateway_choice::{forwards_host_ports, is_lost_once, unreported_drain_warning};
 use crate::networks::gateways::{is_drained, select_gateway};
@@ -80,7 +81,7 @@ impl Tx<'_> {
         if !removed.is_empty() {
             let message =
                 format!("{name} has no chosen gateway host any more, because {removed} was removed");
-            self.event("network.changed", format!("network/{name}"), message);
+            self.event(event_kind!("network.changed"), format!("network/{name}"), message);
         }
     }
 
@@ -114,7 +115,7 @@ impl Tx<'_> {
             message += &format!(", and its port forwards have left {previous}");
         }
         self.state.networks.insert(name.to_owned(), network);
-        self.event("network.gateway", format!("network/{name}"), message);
+        self.event(event_kind!("network.gateway"), format!("network/{name}"), message);
         if was_drained {
             self.note_departed_gateway(&previous, moves_ports.then_some(name));
         }

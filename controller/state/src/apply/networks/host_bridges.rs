@@ -4,6 +4,7 @@ use drover_proto::v1::{Host, HostBridge, Network, SetHostBridgesRequest};
 use drover_proto::{ApiError, Code, text};
 
 use crate::apply::{Applied, Tx};
+use crate::event_kind;
 use crate::fields::{self, invalid, quoted};
 use crate::hosts::host_name;
 use crate::hosts::outages::Resource;
@@ -127,7 +128,7 @@ impl Tx<'_> {
             let host = self.known_host("name", name)?;
             (host.bridges, host.changed_ms) = (bridges, now_ms);
             let message = format!("{} changed the bridges of {name}", self.caller);
-            self.host_event("host.changed", name, message);
+            self.host_event(event_kind!("host.changed"), name, message);
         }
         Ok(self.host_response(name))
     }

@@ -9,6 +9,7 @@ use drover_proto::{ApiError, Code};
 
 use crate::apply::{Applied, Tx, applied};
 use crate::dependents::check_network_unused;
+use crate::event_kind;
 use crate::fields::quoted;
 use crate::limits::NETWORKS_MAX;
 use crate::networks::{self, forwards, gateway_choice, gateways, nat_options};
@@ -71,7 +72,7 @@ impl Tx<'_> {
         }
         let message = format!("{} created {name}", self.caller);
         self.state.networks.insert(name.clone(), network.clone());
-        self.event("network.created", format!("network/{name}"), message);
+        self.event(event_kind!("network.created"), format!("network/{name}"), message);
         Ok(answer(network))
     }
 
@@ -95,7 +96,7 @@ impl Tx<'_> {
             };
             self.state.networks.insert(name.clone(), network);
             let message = format!("{} {change}", self.caller);
-            self.event("network.changed", format!("network/{name}"), message);
+            self.event(event_kind!("network.changed"), format!("network/{name}"), message);
             self.move_gateway(&name, next);
         }
         let network = self.known_network(field, &name)?.clone();
@@ -148,7 +149,7 @@ impl Tx<'_> {
         };
         self.take_publication("network", name);
         let message = format!("{} deleted {name}", self.caller);
-        self.event("network.deleted", format!("network/{name}"), message);
+        self.event(event_kind!("network.deleted"), format!("network/{name}"), message);
         Ok(answer(network))
     }
 }

@@ -6,6 +6,7 @@ use drover_proto::{ApiError, Code, text};
 use crate::apply::vms::devices::find_own_nic;
 use crate::apply::{Applied, Tx};
 use crate::conflicts::{Intent, check_free};
+use crate::event_kind;
 use crate::fields::invalid;
 use crate::levels::ADDRESS_CHANGES;
 use crate::networks::nic_options::has_run;
@@ -116,7 +117,7 @@ impl Tx<'_> {
             new.mac,
             addresses::place_of(&new)
         );
-        self.vm_event("vm.changed", name, message);
+        self.vm_event(event_kind!("vm.changed"), name, message);
         Ok(self.vm_response(name, true))
     }
 

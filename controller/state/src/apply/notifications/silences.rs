@@ -4,6 +4,7 @@ use drover_proto::v1::{CommandResponse, DeleteSilencesRequest, DeletedSilences, 
 use drover_proto::{ApiError, Code};
 
 use crate::apply::{Applied, Tx, applied};
+use crate::event_kind;
 use crate::fields::{check_size, invalid, quoted};
 use crate::limits::{SILENCE_MS_MAX, SILENCE_TEXT_BYTES_MAX, SILENCES_MAX};
 use crate::notifications::silences::key_of;
@@ -33,7 +34,7 @@ impl Tx<'_> {
         // The event is the cluster's, because teams see those of their VMs but no silences.
         let minutes = request.duration_ms.div_ceil(60_000);
         let message = format!("{} silenced {} for {minutes} min", self.caller, covered(&silence));
-        self.cluster_event("cluster.silence", message);
+        self.cluster_event(event_kind!("cluster.silence"), message);
         Ok(CommandResponse {
             silence: Some(silence),
             ..applied()
@@ -68,7 +69,7 @@ impl Tx<'_> {
         for silence in &silences {
             self.state.silences.remove(&key_of(silence));
             let message = format!("{} ended the silence of {}", self.caller, covered(silence));
-            self.cluster_event("cluster.silence", message);
+            self.cluster_event(event_kind!("cluster.silence"), message);
         }
         Ok(CommandResponse {
             deleted_silences: Some(DeletedSilences {

@@ -5,6 +5,9 @@ use drover_proto::v1::{
 };
 
 use crate::apply::{Applied, Tx, applied};
+use crate::event_kind;
+use crate::levels::UNCHANGED_TARGETS;
+use crate::notifications::EventKind;
 use crate::notifications::targets::{check_enabled, checked_target, shown_target};
 
 impl Tx<'_> {
@@ -17,16 +20,18 @@ impl Tx<'_> {
         let catches_up = self.state.notify_failure(name).is_some()
             && self.state.notify_target(name).is_ok_and(gets_messages)
             && gets_messages(&stored);
+        let is_unchanged =
+            self.state.feature_level >= UNCHANGED_TARGETS && self.state.has_notify_target(&stored);
         if request.replace {
-            if !catches_up {
+            if !catches_up && !is_unchanged {
                 self.state.forget_deliveries(name);
             } else if is_tested {
                 self.state.forget_notify_failure(name);
             }
-            self.target_event(name, "changed");
+            self.target_event(event_kind!("notify.target_changed"), name, "changed");
         } else {
             stored.created_ms = self.now_ms;
-            self.target_event(name, "added");
+            self.target_event(event_kind!("notify.target_added"), name, "added");
         }
         let response = target_response(&stored);
         self.state.notify_targets.insert(name.clone(), stored);
@@ -42,17 +47,13 @@ impl Tx<'_> {
         let response = target_response(self.state.notify_target(name)?);
         self.state.notify_targets.remove(name);
         self.state.forget_deliveries(name);
-        self.target_event(name, "removed");
+        self.target_event(event_kind!("notify.target_removed"), name, "removed");
         Ok(response)
     }
 
-    fn target_event(&mut self, name: &str, done: &str) {
+    fn target_event(&mut self, kind: EventKind, name: &str, done: &str) {
         let message = format!("{} {done} the notification target {name}", self.caller);
-        self.event(
-            &format!("notify.target_{done}"),
-            format!("notify/{name}"),
-            message,
-        );
+        self.event(kind, format!("notify/{name}"), message);
     }
 }
 

@@ -5,6 +5,7 @@ use drover_proto::v1::{OperationState, Reason, StepState, StoredOperation, Store
 
 use crate::apply::side_effects::forget_undone_effects;
 use crate::apply::{Tx, reason};
+use crate::event_kind;
 use crate::limits::{
     OPERATION_STEPS_KEPT_MAX, OPERATIONS_ENDED_MAX, OPERATIONS_ENDED_OF_TEAM_USER_MAX,
     OPERATIONS_ENDED_SCHEDULED_MAX,
@@ -24,7 +25,11 @@ impl Tx<'_> {
         operation.created_ms = self.now_ms;
         let id = id_of(&operation);
         let message = format!("{} started {id}: {}", self.caller, operation.title);
-        self.event("operation.started", format!("operation/{id}"), message);
+        self.event(
+            event_kind!("operation.started"),
+            format!("operation/{id}"),
+            message,
+        );
         self.store_operation(operation);
         id
     }
@@ -76,7 +81,7 @@ impl Tx<'_> {
                 operation.vms.clear();
             }
         }
-        self.event("operation.ended", format!("operation/{id}"), message);
+        self.event(event_kind!("operation.ended"), format!("operation/{id}"), message);
         let user = operation.requested_by.clone();
         self.store_operation(operation);
         self.drop_oldest_operations(

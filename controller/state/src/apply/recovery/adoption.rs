@@ -17,6 +17,7 @@ use super::conflicts::{has_not_resumed, is_unconfirmed, keeps_vms_apart};
 use super::reported_terms::checked_terms;
 use crate::apply::hosts::leases::{is_left_alone, never_fails_over};
 use crate::apply::{Applied, Tx, reason};
+use crate::event_kind;
 use crate::fields::{self, invalid};
 use crate::levels::{
     ADOPTED_REFERENCES, ADOPTED_STARTS, CLUSTER_CPUS, IDENTITIES, KVM_CPUS, REPORTED_RUNS, WITNESSES,
@@ -254,7 +255,7 @@ impl Tx<'_> {
             self.place_reported(host, run, continues, keeps_shutdown);
             let since = if is_same { "" } else { ", started after the backup" };
             let message = format!("{} runs on {host}, reported by its agent{since}", run.vm);
-            self.vm_event("vm.adopted", &run.vm, message);
+            self.vm_event(event_kind!("vm.adopted"), &run.vm, message);
         }
         if self.state.restored_backup.is_some() && keeps_vms_apart(self.state) {
             self.check_adopted(host, run, is_unknown);
@@ -599,7 +600,7 @@ impl Tx<'_> {
         }
         self.state.networks.insert(name.clone(), network.clone());
         let message = format!("{name} was deleted and created again after the backup");
-        self.event("network.changed", format!("network/{name}"), message);
+        self.event(event_kind!("network.changed"), format!("network/{name}"), message);
     }
 
     /// The host's report is complete: VMs that it does not list are not running there.
@@ -634,7 +635,11 @@ impl Tx<'_> {
         if let Some(recovery) = self.state.recovery.as_mut() {
             recovery.hosts.retain(|awaited| awaited != host);
         }
-        self.host_event("host.adopted", host, format!("{host} has reported its VMs"));
+        self.host_event(
+            event_kind!("host.adopted"),
+            host,
+            format!("{host} has reported its VMs"),
+        );
     }
 }
 

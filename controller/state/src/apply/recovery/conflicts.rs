@@ -19,6 +19,7 @@ use drover_proto::{ApiError, Code, text};
 
 use crate::apply::Tx;
 use crate::apply::hosts::leases::never_fails_over;
+use crate::event_kind;
 use crate::levels::{SAFE_RESTORES, WITNESSES};
 use crate::reasons::vm_name;
 use crate::state::{State, epoch_of, occupies, spec_of, specs_of};
@@ -91,7 +92,7 @@ impl Tx<'_> {
         let held = self.stored(ApiError::typed(Code::Held, &message).into());
         self.end_run_tasks(name, message.clone(), &held);
         self.set_vm_state(name, VmState::Failed, Some(held));
-        self.vm_event("vm.held", name, message);
+        self.vm_event(event_kind!("vm.held"), name, message);
     }
 
     /// Holds a VM whose reported run must not continue.
@@ -282,7 +283,7 @@ impl Tx<'_> {
         let removed: Vec<(String, u64)> = disks.chain(nics).collect();
         for (device, _) in &removed {
             self.vm_event(
-                "vm.detached",
+                event_kind!("vm.detached"),
                 name,
                 text![device, " was detached from ", name, ": ", &why],
             );

@@ -8,6 +8,7 @@ use drover_proto::{ApiError, Code};
 use prost::Message;
 
 use crate::apply::Tx;
+use crate::event_kind;
 use crate::firewall::gateways::policy_rules;
 use crate::firewall::validate::checked_policy;
 use crate::levels::{FIREWALL, SAVED_FIREWALLS};
@@ -19,7 +20,7 @@ impl Tx<'_> {
     pub(super) fn adopt_firewall(&mut self, vm: &str, reported: &VmFirewall) {
         if let Some(outcome) = self.keep_filtered(vm, policy_rules(reported.clone()), true) {
             let message = format!("{vm} had firewall rules that differ from the backup: {outcome}");
-            self.vm_event("vm.firewall_differs", vm, message);
+            self.vm_event(event_kind!("vm.firewall_differs"), vm, message);
         }
     }
 
@@ -28,7 +29,7 @@ impl Tx<'_> {
         let outcome = self.keep_filtered(vm, saved.firewall.clone()?, !saved.firewall_rules_omitted)?;
         let message =
             format!("{vm} had firewall rules that this cluster's policies do not give it: {outcome}");
-        self.vm_event("vm.firewall_differs", vm, message.clone());
+        self.vm_event(event_kind!("vm.firewall_differs"), vm, message.clone());
         Some(ApiError::new(Code::SettingChanged, message).to_reason())
     }
 

@@ -15,6 +15,7 @@ use drover_proto::v1::{
 
 use super::conflicts::{has_not_resumed, is_unconfirmed};
 use crate::apply::Tx;
+use crate::event_kind;
 use crate::fields;
 use crate::levels::{TRASH, UNHEARD_MOVES, VOLUME_IDENTITIES};
 use crate::limits::{EPOCH_MAX, RESTORE_GAP, VOLUMES_MAX};
@@ -308,7 +309,7 @@ impl Tx<'_> {
                     "{} of {} was moved to pool {} after the backup",
                     snapshot.name, snapshot.vm, copy.pool
                 );
-                self.snapshot_event("moved", number, message);
+                self.snapshot_event(event_kind!("snapshot.moved"), number, message);
             }
         }
     }
@@ -388,7 +389,7 @@ impl Tx<'_> {
         changes.extend(other.map(|file| format!("has an unused file data-{}.raw", file.content_id)));
         if !changes.is_empty() {
             let message = format!("{name} in pool {} {}", found.pool, changes.join(", and "));
-            self.event("volume.adopted", format!("volume/{name}"), message);
+            self.event(event_kind!("volume.adopted"), format!("volume/{name}"), message);
         }
         before
     }
@@ -411,6 +412,6 @@ impl Tx<'_> {
         self.detach_lost_volume(name, DELETED);
         self.state.volumes.remove(name);
         let message = format!("{name} was deleted after the backup");
-        self.event("volume.deleted", format!("volume/{name}"), message);
+        self.event(event_kind!("volume.deleted"), format!("volume/{name}"), message);
     }
 }

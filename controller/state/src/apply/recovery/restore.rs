@@ -24,6 +24,7 @@ use crate::apply::migrations::own_copies;
 use crate::apply::storage::restore_specs::undo_restored_spec;
 use crate::apply::storage::volume_moves::forget_move;
 use crate::apply::{Applied, Tx, applied, reason};
+use crate::event_kind;
 use crate::fields::invalid;
 use crate::levels::{ADOPTED_REFERENCES, ENDED_HOLDS, ID_COUNTER, OPERATIONS, SAFE_RESTORES, WITNESSES};
 use crate::limits::{RESTORE_GAP, RESTORE_GAP_MAX, RESTORE_GAP_STEP_MS, SMALL_BACKUP_BYTES_MAX};
@@ -383,7 +384,7 @@ impl Tx<'_> {
         }
         let caller = self.caller;
         self.cluster_event(
-            "cluster.restored",
+            event_kind!("cluster.restored"),
             format!("{caller} restored the cluster from a backup: waiting for reports of the hosts"),
         );
         Ok(())
@@ -465,7 +466,7 @@ impl Tx<'_> {
         let caller = self.caller;
         let message =
             format!("{caller} confirmed that all machines that have not reported their VMs are off");
-        self.cluster_event("cluster.restore_confirmed", message);
+        self.cluster_event(event_kind!("cluster.restore_confirmed"), message);
         let hosts = self.state.hosts.keys();
         let missing: Vec<String> = hosts
             .filter(|host| self.state.awaits_report_of(host))
@@ -511,6 +512,6 @@ impl Tx<'_> {
                 hosts.join(", ")
             ),
         };
-        self.cluster_event("cluster.recovered", message);
+        self.cluster_event(event_kind!("cluster.recovered"), message);
     }
 }

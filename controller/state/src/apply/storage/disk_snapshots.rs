@@ -13,6 +13,7 @@ use drover_proto::{ApiError, Code, text};
 
 use super::snapshots::number_of;
 use crate::apply::{Applied, Tx, applied, bounded, reason};
+use crate::event_kind;
 use crate::reasons::with_code;
 use crate::state::index::{By, READS_VOLUMES_TASK, VmBy};
 use crate::state::{State, spec_of};
@@ -56,7 +57,7 @@ impl Tx<'_> {
                 format!("the disks of {name} were not restored: "),
                 with_code(&why)
             ];
-            self.vm_event("vm.restore_failed", &name, message);
+            self.vm_event(event_kind!("vm.restore_failed"), &name, message);
             // A start that waits for the restore must not boot the old content. Neither command is refused for a known VM.
             let _ = match is_clone {
                 true => self.delete_vm(&DeleteVm {
@@ -83,7 +84,7 @@ impl Tx<'_> {
         if report.news() == SnapshotUpdate::Done {
             self.commit_restore(&name);
             self.vm_event(
-                "vm.restored",
+                event_kind!("vm.restored"),
                 &name,
                 format!("{name} has the disks of the snapshot"),
             );

@@ -22,6 +22,7 @@ use super::volumes::{answer, unknown_news};
 use crate::apply::{Applied, Tx, bounded, reason};
 use crate::conflicts::{Intent, check_free};
 use crate::dependents::check_volume_resizable;
+use crate::event_kind;
 use crate::fields;
 use crate::reasons::with_code;
 use crate::state::{State, snapshot_number, specs_of};
@@ -46,11 +47,11 @@ impl Tx<'_> {
         if bytes > has && self.state.trial_host(&volume.pool).is_some() {
             volume.growth = Some(self.new_growth(bytes));
             let message = format!("{caller} is resizing {name} to {} MiB", bytes >> 20);
-            return Ok(self.record_volume("volume.resizing", volume, message));
+            return Ok(self.record_volume(event_kind!("volume.resizing"), volume, message));
         }
         set_size(&mut volume, bytes);
         let message = format!("{caller} resized {name} to {} MiB", bytes >> 20);
-        Ok(self.record_volume("volume.resized", volume, message))
+        Ok(self.record_volume(event_kind!("volume.resized"), volume, message))
     }
 
     fn new_growth(&self, size_bytes: u64) -> VolumeGrowth {
@@ -86,7 +87,7 @@ impl Tx<'_> {
             "{name} was resized beyond the limit of pool {}; a host checks its file",
             volume.pool
         );
-        self.record_volume("volume.resizing", volume, message);
+        self.record_volume(event_kind!("volume.resizing"), volume, message);
     }
 
     /// Applies a host's report on whether the pool can hold a volume's new size.
@@ -124,7 +125,7 @@ impl Tx<'_> {
         }
         volume.growth = None;
         let message = format!("{} was resized to {} MiB", volume.name, volume.size_bytes >> 20);
-        self.record_volume("volume.resized", volume, message)
+        self.record_volume(event_kind!("volume.resized"), volume, message)
     }
 
     fn withdraw_growth(&mut self, mut volume: Volume, why: Reason) -> CommandResponse {
@@ -139,7 +140,7 @@ impl Tx<'_> {
             with_code(&why)
         ];
         volume.growth_failure = Some(why);
-        self.record_volume("volume.resize_failed", volume, message)
+        self.record_volume(event_kind!("volume.resize_failed"), volume, message)
     }
 
     /// Replaces a size that the pool cannot hold with the file's actual size, in the volume and in its snapshots.

@@ -6,6 +6,7 @@
 use drover_proto::v1::{DataName, Vm, VmSpec, Volume};
 
 use crate::apply::Tx;
+use crate::event_kind;
 use crate::hosts::{has_pool, host_name};
 use crate::levels::KEPT_DATA;
 use crate::state::{State, spec_of};
@@ -38,7 +39,7 @@ impl Tx<'_> {
         let message = format!(
             "the previous data of {name} stays in pool {pool} as {data}, because it was out of reach"
         );
-        self.event("volume.data_kept", format!("volume/{name}"), message);
+        self.event(event_kind!("volume.data_kept"), format!("volume/{name}"), message);
         let state = &*self.state;
         let any_host = || {
             state
@@ -82,7 +83,7 @@ impl Tx<'_> {
             let message = format!(
                 "pool {pool} is back with data that a restore has replaced, and that may be newer; `ctl pool scan {pool}` lists it, and `ctl volume adopt {pool} DATA --name NAME` makes it a volume to use or delete"
             );
-            self.host_event("host.kept_data", name, message);
+            self.host_event(event_kind!("host.kept_data"), name, message);
         }
     }
 }

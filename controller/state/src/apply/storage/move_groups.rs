@@ -13,6 +13,7 @@ use drover_proto::v1::{CommandResponse, Host, MoveGroup};
 
 use super::volumes::answer;
 use crate::apply::{Applied, Tx, reason};
+use crate::event_kind;
 use crate::state::{State, spec_of};
 use crate::storage::local_pools::local_pool;
 use crate::storage::pool_choice::is_open;
@@ -128,6 +129,6 @@ impl Tx<'_> {
         let vm = self.vm_mut(name);
         host.clone_into(&mut vm.spec.get_or_insert_default().host);
         vm.changed_ms = now_ms;
-        self.vm_event("vm.changed", name, message);
+        self.vm_event(event_kind!("vm.changed"), name, message);
     }
 }

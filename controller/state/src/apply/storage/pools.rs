@@ -5,6 +5,7 @@ use drover_proto::v1::{AddPoolRequest, CephPool, CommandResponse, RemovePoolRequ
 use drover_proto::{ApiError, Code};
 
 use crate::apply::{Applied, Tx, applied};
+use crate::event_kind;
 use crate::fields::{self, invalid, quoted};
 use crate::hosts::has_pool;
 use crate::limits::CEPH_POOLS_MAX;
@@ -117,7 +118,7 @@ impl Tx<'_> {
         }
         self.state.ceph_pools.insert(name.clone(), pool.clone());
         let message = format!("{} added {name} on the Ceph pool {}", self.caller, pool.rbd_pool);
-        self.event("pool.added", format!("pool/{name}"), message);
+        self.event(event_kind!("pool.added"), format!("pool/{name}"), message);
         Ok(())
     }
 
@@ -186,7 +187,7 @@ impl Tx<'_> {
                 crate::fields::listed(&left)
             );
         }
-        self.event("pool.removed", format!("pool/{name}"), message);
+        self.event(event_kind!("pool.removed"), format!("pool/{name}"), message);
         self.remove_pool_from_ceph(name);
         Ok(answer(pool))
     }

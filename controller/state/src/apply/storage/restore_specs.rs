@@ -9,6 +9,7 @@ use crate::apply::access::templates::give_to_team;
 use crate::apply::hosts::leases::check_run_not_lost;
 use crate::apply::vms::boot::new_variables_name;
 use crate::conflicts::{Intent, check_free};
+use crate::event_kind;
 use crate::hosts::check_pool;
 use crate::levels::{NETWORK_OPTIONS, SAFE_RESTORES, TRANSFERS};
 use crate::limits::{SERIAL_BYTES_MAX, VOLUMES_MAX};
@@ -145,7 +146,7 @@ impl Tx<'_> {
                 Some(from) => format!("the restore moved the NIC {mac} of {name} from {from} to {to}"),
                 None => format!("the restore gave {name} another NIC, {mac}: {to}"),
             };
-            self.vm_event("vm.changed", name, message);
+            self.vm_event(event_kind!("vm.changed"), name, message);
         }
     }
 

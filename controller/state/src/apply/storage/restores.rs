@@ -13,6 +13,7 @@ use crate::access::SavedDisks;
 use crate::apply::access::templates::template_notes;
 use crate::apply::{Applied, Tx};
 use crate::conflicts::{Intent, check_free};
+use crate::event_kind;
 use crate::levels::{COPY_RULES, SAFE_RESTORES};
 use crate::networks::forwards::forwards_to;
 use crate::reasons::vm_name;
@@ -111,7 +112,7 @@ impl Tx<'_> {
             "{} requested to restore {name} from {} of {}",
             self.caller, snapshot.name, snapshot.vm
         );
-        self.vm_event("vm.restore", name, message);
+        self.vm_event(event_kind!("vm.restore"), name, message);
         let mut response = self.vm_response(name, true);
         if let Some(pool) = &destination {
             self.begin_snapshot_move(number_of(&snapshot), pool, number);
@@ -178,7 +179,11 @@ impl Tx<'_> {
                 ..Volume::default()
             };
             let message = format!("{2} created {0} for {1}", volume.name, spec.name, self.caller);
-            self.event("volume.created", format!("volume/{}", volume.name), message);
+            self.event(
+                event_kind!("volume.created"),
+                format!("volume/{}", volume.name),
+                message,
+            );
             let volume = self.with_identity(volume);
             self.state.volumes.insert(volume.name.clone(), volume);
         }
@@ -202,7 +207,7 @@ impl Tx<'_> {
         }
         self.commit_restore(name);
         let message = format!("{name} starts from the snapshot with its restored volumes");
-        self.vm_event("vm.restored", name, message);
+        self.vm_event(event_kind!("vm.restored"), name, message);
         Ok(self.vm_response(name, true))
     }
 
@@ -276,7 +281,11 @@ impl Tx<'_> {
                         " was cancelled"
                     ],
                 };
-                self.event("volume.deleted", format!("volume/{}", disk.volume), message);
+                self.event(
+                    event_kind!("volume.deleted"),
+                    format!("volume/{}", disk.volume),
+                    message,
+                );
             }
         }
     }

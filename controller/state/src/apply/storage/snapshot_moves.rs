@@ -17,6 +17,7 @@ use drover_proto::v1::{
 use drover_proto::{Code, text};
 
 use crate::apply::{Applied, Tx, bounded, reason};
+use crate::event_kind;
 use crate::reasons::with_code;
 use crate::state::snapshot_number;
 use crate::storage::snapshot_moves::{check_not_read, check_snapshot_move};
@@ -48,7 +49,7 @@ impl Tx<'_> {
             "{caller} is moving {} of {} from pool {} to pool {pool}",
             snapshot.name, snapshot.vm, snapshot.pool
         );
-        self.snapshot_event("moving", number, message);
+        self.snapshot_event(event_kind!("snapshot.moving"), number, message);
     }
 
     pub(crate) fn end_snapshot_move(&mut self, end: &EndSnapshotMove) -> Applied {
@@ -86,7 +87,7 @@ impl Tx<'_> {
         );
         (snapshot.pool, snapshot.copy_number) = (moving.pool, moving.number);
         self.order_removal(old);
-        self.snapshot_event("moved", number, message);
+        self.snapshot_event(event_kind!("snapshot.moved"), number, message);
     }
 
     /// Ends the snapshot's move, if it has one, and orders the removal of the copy.
@@ -109,7 +110,7 @@ impl Tx<'_> {
         let from = snapshot.pool.clone();
         self.order_removal(copy);
         self.yield_trash_to_drain(&from, &moving.pool, &why);
-        self.snapshot_event("move_failed", number, message);
+        self.snapshot_event(event_kind!("snapshot.move_failed"), number, message);
     }
 
     /// Ends the move that a withdrawn restore has started.

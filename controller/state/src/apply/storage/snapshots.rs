@@ -10,10 +10,12 @@ use drover_proto::{ApiError, Code, text};
 use crate::apply::{Applied, Tx, applied, bounded, reason};
 use crate::conflicts::{Intent, check_free};
 use crate::dependents::check_snapshot_unused;
+use crate::event_kind;
 use crate::fields::{self, quoted};
 use crate::hosts::has_pool;
 use crate::levels::DISK_SNAPSHOTS;
 use crate::limits::{POOL_DEFAULT, SNAPSHOTS_MAX, SNAPSHOTS_OF_VM_MAX};
+use crate::notifications::EventKind;
 use crate::reasons::with_code;
 use crate::state::index::By;
 use crate::state::{State, epoch_of, host_of, snapshot_number, spec_of};
@@ -101,7 +103,7 @@ impl Tx<'_> {
             self.vm_mut(&create.vm).snapshot.clone_from(&id);
         }
         let message = format!("{name} of {}, requested by {}", create.vm, self.caller);
-        self.snapshot_event("creating", number, message);
+        self.snapshot_event(event_kind!("snapshot.creating"), number, message);
         Ok(self.snapshot_response(number, true))
     }
 
@@ -150,7 +152,7 @@ impl Tx<'_> {
         self.abort_snapshot_move(number, reason(Code::Cancelled, "the snapshot was deleted"));
         if was != SnapshotPhase::Deleting {
             self.set_phase(number, SnapshotPhase::Deleting, None);
-            self.snapshot_event("deleting", number, message);
+            self.snapshot_event(event_kind!("snapshot.deleting"), number, message);
         }
         let response = self.snapshot_response(number, true);
         if was == SnapshotPhase::Failed && cleared {
@@ -201,7 +203,7 @@ impl Tx<'_> {
                 if had_run {
                     message += &format!("; it paused the guest for {} us", report.paused_us);
                 }
-                self.snapshot_event("ready", number, message);
+                self.snapshot_event(event_kind!("snapshot.ready"), number, message);
             }
             SnapshotUpdate::Failed => {
                 let unsaid = || reason(Code::SnapshotFailed, "its host gave no reason");
@@ -236,7 +238,7 @@ impl Tx<'_> {
             SnapshotPhase::Failed => self.snapshot_mut(number).cleared = true,
             SnapshotPhase::Deleting => {
                 let message = format!("{} of {} was deleted", snapshot.name, snapshot.vm);
-                self.snapshot_event("deleted", number, message);
+                self.snapshot_event(event_kind!("snapshot.deleted"), number, message);
                 self.state.snapshots.remove(&number);
             }
             _ => {}
@@ -261,7 +263,7 @@ impl Tx<'_> {
         let message = text![format!("{} of {vm} failed: ", snapshot.name), with_code(&why)];
         self.clear_active_snapshot(&vm, &id);
         self.set_phase(number, SnapshotPhase::Failed, Some(why));
-        self.snapshot_event("failed", number, message);
+        self.snapshot_event(event_kind!("snapshot.failed"), number, message);
     }
 
     fn clear_active_snapshot(&mut self, vm: &str, id: &str) {
@@ -287,12 +289,8 @@ impl Tx<'_> {
         snapshot.changed_ms = now_ms;
     }
 
-    pub(crate) fn snapshot_event(&mut self, what: &str, number: u64, message: impl Into<Text>) {
-        self.event(
-            &format!("snapshot.{what}"),
-            format!("snapshot/s{number}"),
-            message,
-        );
+    pub(crate) fn snapshot_event(&mut self, kind: EventKind, number: u64, message: impl Into<Text>) {
+        self.event(kind, format!("snapshot/s{number}"), message);
     }
 
     pub(super) fn snapshot_response(&self, number: u64, current: bool) -> CommandResponse {

@@ -4,6 +4,7 @@ use drover_proto::v1::{AdoptVolume, VmDisk, Volume};
 
 use crate::apply::recovery::pool_reports::CREATION_IDS_MIN;
 use crate::apply::{Applied, Tx};
+use crate::event_kind;
 use crate::limits::RESTORE_GAP;
 use crate::storage::pool_scan::check_adoption;
 use crate::vms::slots::assign_slots;
@@ -61,7 +62,7 @@ impl Tx<'_> {
             self.give_variables(&asked.variables_of, name);
             message = format!("{message}, for the UEFI variables of {}", asked.variables_of);
         }
-        Ok(self.record_volume("volume.adopted", volume, message))
+        Ok(self.record_volume(event_kind!("volume.adopted"), volume, message))
     }
 
     /// Makes `volume` the VM's UEFI variables volume. The previous variables volume remains as an ordinary volume.
@@ -78,7 +79,7 @@ impl Tx<'_> {
             }),
         }
         self.vm_event(
-            "vm.attached",
+            event_kind!("vm.attached"),
             vm,
             format!("{vm} has the UEFI variables in volume {volume} now"),
         );

@@ -24,6 +24,7 @@ use drover_proto::{ApiError, Code, text};
 use super::volumes::{answer, unknown_news};
 use crate::apply::migrations::own_copies;
 use crate::apply::{Applied, Tx, bounded, reason};
+use crate::event_kind;
 use crate::levels::TRANSFERS;
 use crate::migrations::moving_disks::Selection;
 use crate::reasons::with_code;
@@ -85,7 +86,7 @@ impl Tx<'_> {
             unplaced: false,
             ..volume.clone()
         };
-        self.record_volume("volume.moving", volume, message)
+        self.record_volume(event_kind!("volume.moving"), volume, message)
     }
 
     pub(crate) fn cancel_volume_move(&mut self, request: &CancelVolumeMoveRequest) -> Applied {
@@ -148,7 +149,7 @@ impl Tx<'_> {
             self.follow_in_snapshots(&old, &new);
         }
         let message = format!("{host} moved {name} from pool {} to pool {}", old.pool, new.pool);
-        self.record_volume("volume.moved", new, message)
+        self.record_volume(event_kind!("volume.moved"), new, message)
     }
 
     /// Points the snapshots that only read the volume at its copy, which has the same data.
@@ -209,7 +210,7 @@ impl Tx<'_> {
             move_failure: Some(why),
             ..volume
         };
-        self.record_volume("volume.move_failed", volume, message)
+        self.record_volume(event_kind!("volume.move_failed"), volume, message)
     }
 
     /// Aborts the moves of a starting VM's volumes, because the copies would miss the VM's writes.

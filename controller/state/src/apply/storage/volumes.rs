@@ -12,10 +12,12 @@ use drover_proto::{ApiError, Code, text};
 use crate::apply::{Applied, Tx, applied, bounded, reason};
 use crate::conflicts::{Intent, check_free};
 use crate::dependents::check_volume_unused;
+use crate::event_kind;
 use crate::fields::{invalid, quoted};
 use crate::hosts::has_pool;
 use crate::levels::{FINAL_FAILURES, FOLLOWING_VOLUMES, LOCAL_POOLS, VOLUME_IDENTITIES};
 use crate::limits::VOLUMES_MAX;
+use crate::notifications::EventKind;
 use crate::reasons::{stored, with_code};
 use crate::requests::validate;
 use crate::state::{content_to_fill, spec_of};
@@ -86,7 +88,7 @@ impl Tx<'_> {
             image => format!("{} created {name} from image {image}", self.caller),
         };
         self.state.volumes.insert(name.clone(), volume.clone());
-        self.event("volume.created", format!("volume/{name}"), message);
+        self.event(event_kind!("volume.created"), format!("volume/{name}"), message);
         Ok(answer(volume))
     }
 
@@ -151,7 +153,7 @@ impl Tx<'_> {
         };
         let (name, export) = (&volume.name, &volume.export);
         let message = format!("{} created {name} on {export}", self.caller);
-        self.event("volume.created", format!("volume/{name}"), message);
+        self.event(event_kind!("volume.created"), format!("volume/{name}"), message);
         self.state.volumes.insert(name.clone(), volume.clone());
         Ok(answer(volume))
     }
@@ -183,7 +185,7 @@ impl Tx<'_> {
             true => format!("{} excluded {name} from backups", self.caller),
             false => format!("{} included {name} in backups", self.caller),
         };
-        Ok(self.record_volume("volume.backup_changed", volume, message))
+        Ok(self.record_volume(event_kind!("volume.backup_changed"), volume, message))
     }
 
     pub(crate) fn delete_volume(&mut self, delete: &DeleteVolume) -> Applied {
@@ -209,7 +211,7 @@ impl Tx<'_> {
             None => String::new(),
         };
         let message = format!("{} deleted {name}{how}", self.caller);
-        self.event("volume.deleted", format!("volume/{name}"), message);
+        self.event(event_kind!("volume.deleted"), format!("volume/{name}"), message);
         Ok(answer(Volume {
             trash_entry: entry.unwrap_or_default(),
             ..volume
@@ -249,7 +251,7 @@ impl Tx<'_> {
             VolumeUpdate::Filled => {
                 (volume.importing, volume.reason) = (false, None);
                 let message = format!("{} imported image {image} into {name}", report.host);
-                ("volume.filled", Text::from(message))
+                (event_kind!("volume.filled"), Text::from(message))
             }
             // Ignore errors of a host that is no longer responsible for the import.
             VolumeUpdate::Failed if volume.reason.is_none() && is_asked => {
@@ -260,7 +262,7 @@ impl Tx<'_> {
                     with_code(&why)
                 ];
                 volume.reason = Some(why);
-                ("volume.failed", message)
+                (event_kind!("volume.failed"), message)
             }
             VolumeUpdate::Failed => return Ok(CommandResponse::default()),
             other => return Err(unknown_news(other)),
@@ -273,7 +275,7 @@ impl Tx<'_> {
     /// Stores the changed volume, with an event.
     pub(crate) fn record_volume(
         &mut self,
-        kind: &str,
+        kind: EventKind,
         volume: Volume,
         message: impl Into<Text>,
     ) -> CommandResponse {

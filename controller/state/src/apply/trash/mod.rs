@@ -22,10 +22,12 @@ use drover_proto::{ApiError, Code};
 
 use super::{Applied, Tx, applied};
 use crate::access::team_labels;
+use crate::event_kind;
 use crate::fields::{invalid, listed, non_empty_or, quoted};
 use crate::hosts::drain_phase;
 use crate::limits::TRASH_BYTES_MAX;
 use crate::networks::forwards::forwards_to;
+use crate::notifications::EventKind;
 use crate::state::spec_of;
 use crate::state::trash::{TrashBy, id_of};
 use crate::storage::local_pools::{named_pools, pool_owner};
@@ -128,7 +130,11 @@ impl Tx<'_> {
                 entry.deleted_by = user;
             }
             let message = format!("the previous data of {} is in the trash as {id}", old.name);
-            self.event("volume.data_trashed", format!("volume/{}", old.name), message);
+            self.event(
+                event_kind!("volume.data_trashed"),
+                format!("volume/{}", old.name),
+                message,
+            );
         }
     }
 
@@ -254,7 +260,7 @@ impl Tx<'_> {
     }
 
     /// Removes the entry, orders the removal of its data, and reports `what` in an event.
-    fn delete_entry(&mut self, number: u64, event: &str, what: impl Fn(&str) -> String) {
+    fn delete_entry(&mut self, number: u64, event: EventKind, what: impl Fn(&str) -> String) {
         let Some(entry) = self.state.trash.remove(&number) else {
             return;
         };
@@ -275,7 +281,7 @@ impl Tx<'_> {
 
     fn give_up_entries(&mut self, numbers: &[u64], why: &str) {
         for number in numbers {
-            self.delete_entry(*number, "trash.given_up", |entry| {
+            self.delete_entry(*number, event_kind!("trash.given_up"), |entry| {
                 format!("{entry} was deleted from the trash before its time, because {why}")
             });
         }
@@ -328,14 +334,14 @@ impl Tx<'_> {
             "the trash in the backup may be outdated, and was dropped: {}; `ctl pool scan POOL` lists the data that is left",
             listed(&ids)
         );
-        self.cluster_event("trash.dropped", message);
+        self.cluster_event(event_kind!("trash.dropped"), message);
     }
 
     pub(crate) fn trim_trash(&mut self, trim: &TrimTrash) -> Applied {
         for number in &trim.expired {
             let entry = self.state.trash.get(number);
             if entry.is_some_and(|entry| self.state.trash_expiry_ms(entry) <= self.now_ms) {
-                self.delete_entry(*number, "trash.expired", |entry| {
+                self.delete_entry(*number, event_kind!("trash.expired"), |entry| {
                     format!("{entry} has expired, and was deleted from the trash")
                 });
             }
@@ -373,7 +379,7 @@ impl Tx<'_> {
             .collect();
         let caller = self.caller;
         for number in all {
-            self.delete_entry(number, "trash.emptied", |entry| {
+            self.delete_entry(number, event_kind!("trash.emptied"), |entry| {
                 format!("{caller} deleted {entry} from the trash")
             });
         }

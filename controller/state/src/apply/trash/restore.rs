@@ -16,6 +16,7 @@ use crate::apply::vms::protection::check_data;
 use crate::apply::{Applied, Tx};
 use crate::conflicts::{check_name_not_restored, check_not_being_restored};
 use crate::dependents::snapshot_reads;
+use crate::event_kind;
 use crate::fields::{self, invalid};
 use crate::limits::VOLUMES_MAX;
 use crate::networks::addresses::place_of;
@@ -140,7 +141,7 @@ impl Tx<'_> {
             self.caller,
             id_of(entry)
         );
-        self.record_volume("volume.restored", volume, message);
+        self.record_volume(event_kind!("volume.restored"), volume, message);
         Ok(())
     }
 
@@ -184,7 +185,7 @@ impl Tx<'_> {
         };
         self.take_from_trash(entry, name, restored);
         let message = format!("{} gave {name} the data of the trash entry {id}", self.caller);
-        self.record_volume("volume.restored", volume, message);
+        self.record_volume(event_kind!("volume.restored"), volume, message);
         self.trash_replaced_content(&now);
         if let Some(vm) = self.state.find_user(name, "", |writes| writes) {
             // A new generation ID tells the guest that it has gone back in time.
@@ -266,7 +267,7 @@ impl Tx<'_> {
             self.caller,
             id_of(entry)
         );
-        self.vm_event("vm.restored", name, message);
+        self.vm_event(event_kind!("vm.restored"), name, message);
         Ok(())
     }
 

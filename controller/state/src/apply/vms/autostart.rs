@@ -1,9 +1,11 @@
 //! The VMs of a host that has rebooted, for example after a power cut. The new boot proves that their runs are over, so even
 //! VMs without a lease can start again. `start_queue` decides when and where.
 
+use drover_proto::text;
 use drover_proto::v1::{Reason, VmState};
 
 use crate::apply::Tx;
+use crate::event_kind;
 use crate::levels::AUTOSTART;
 use crate::vms::checks::{has_autostart, is_highly_available, is_permanent, may_restart};
 
@@ -20,6 +22,11 @@ impl Tx<'_> {
             self.shorten_backoff(name);
         } else if !self.block_if_suspect(name) {
             let why = self.stored(why);
+            let vm = self.vm_mut(name);
+            if vm.desired_running && !vm.restarting {
+                let message = text![name, " was interrupted: ", &why];
+                self.vm_event(event_kind!("vm.interrupted"), name, message);
+            }
             self.finish_run(name, &why);
         }
         if let Some(vm) = self.state.vms.get_mut(name) {

@@ -10,6 +10,7 @@ use drover_proto::{ApiError, Code};
 
 use crate::apply::{Applied, Tx, reason};
 use crate::conflicts::{Intent, check_free};
+use crate::event_kind;
 use crate::fields;
 use crate::levels::FAILOVER;
 use crate::limits::{HEALTHY_MS, LOCK_PAUSE_MS, RESTART_PAUSE_MS, RESTART_PAUSE_MS_MAX};
@@ -41,7 +42,7 @@ impl Tx<'_> {
             if vm.reason != why {
                 let message = why.as_ref().map_or_else(Text::default, Text::from);
                 self.vm_mut(name).reason = why;
-                self.vm_event("vm.waits", name, message);
+                self.vm_event(event_kind!("vm.waits"), name, message);
             }
             return Ok(self.vm_response(name, true));
         }
@@ -52,7 +53,11 @@ impl Tx<'_> {
         let why = reason(Code::HostDown, format!("{name} is restarted: {because}"));
         self.end_run_tasks(name, because.clone(), &why);
         self.set_vm_state(name, VmState::Pending, Some(why));
-        self.vm_event("vm.failover", name, format!("{name} starts on {to}: {because}"));
+        self.vm_event(
+            event_kind!("vm.failover"),
+            name,
+            format!("{name} starts on {to}: {because}"),
+        );
         let spec = spec_of(self.vm_mut(name)).clone();
         // If the start is rejected, the VM stays pending until placement finds a host.
         if self.start_on(name, to, &spec).is_ok() {
@@ -90,7 +95,7 @@ impl Tx<'_> {
             vm.next_start_ms = 0;
             let caller = self.caller;
             let message = format!("{caller} changed the availability of {name}");
-            self.vm_event("vm.availability", name, message);
+            self.vm_event(event_kind!("vm.availability"), name, message);
             self.note_local_disks(name);
         }
         if was_returning {

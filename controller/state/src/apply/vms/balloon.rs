@@ -12,6 +12,7 @@ use drover_proto::{ApiError, Code};
 
 use crate::apply::{Applied, Tx};
 use crate::conflicts::{Intent, check_free};
+use crate::event_kind;
 use crate::limits::MEMORY_MIB_MIN;
 use crate::state::spec_of;
 
@@ -39,7 +40,7 @@ impl Tx<'_> {
         spec.memory_revision += 1;
         vm.changed_ms = now_ms;
         let message = format!("{caller} set the guest memory of {name} to {asked_mib} of {most} MiB");
-        self.vm_event("vm.memory", name, message);
+        self.vm_event(event_kind!("vm.memory"), name, message);
     }
 }
 

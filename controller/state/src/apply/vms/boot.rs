@@ -18,6 +18,7 @@ use drover_proto::{ApiError, Code, slots, text};
 
 use crate::apply::Tx;
 use crate::conflicts::{Intent, check_free, is_free};
+use crate::event_kind;
 use crate::fields::invalid;
 use crate::hosts::has_pool;
 use crate::limits::{NAME_BYTES_MAX, POOL_DEFAULT, UEFI_VARIABLES_BYTES, VOLUMES_MAX, assignable_slots};
@@ -277,7 +278,7 @@ impl Tx<'_> {
         let name = volume.name.clone();
         self.state.volumes.insert(name.clone(), volume);
         let message = format!("{name} was created for the UEFI variables of {vm}");
-        self.event("volume.created", format!("volume/{name}"), message);
+        self.event(event_kind!("volume.created"), format!("volume/{name}"), message);
     }
 
     /// Creates a new UEFI variables volume for a VM that lost its volume in a cluster restore.
@@ -316,7 +317,11 @@ impl Tx<'_> {
             None => "was deleted with its content".to_owned(),
         };
         let message = format!("{} {how}, the UEFI variables of {}", volume.name, old.name);
-        self.event("volume.deleted", format!("volume/{}", volume.name), message);
+        self.event(
+            event_kind!("volume.deleted"),
+            format!("volume/{}", volume.name),
+            message,
+        );
     }
 
     /// Restarts the VM with the firmware that its run has detected. This does not count as a failure.
@@ -335,7 +340,7 @@ impl Tx<'_> {
                     format!("{name} boots with {firmware} firmware from now on: "),
                     why
                 ];
-                self.vm_event("vm.boot_mode", name, message);
+                self.vm_event(event_kind!("vm.boot_mode"), name, message);
             }
             Err(fault) => {
                 let why = ApiError::typed(fault.code, text![why, "; ", &fault]).to_reason();

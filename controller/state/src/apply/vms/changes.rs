@@ -14,6 +14,7 @@ use super::devices::change_io_limits;
 use super::protection::check_can_protect;
 use crate::apply::{Applied, Tx};
 use crate::conflicts::{Intent, check_free};
+use crate::event_kind;
 use crate::fields::{self, quoted};
 use crate::levels::{BOOT_CHOICES, HOST_DATA};
 use crate::migrations::migration_policy::changed_policy;
@@ -243,7 +244,7 @@ impl Tx<'_> {
         let (now_ms, caller) = (self.now_ms, self.caller);
         self.vm_mut(name).changed_ms = now_ms;
         let message = format!("{caller} changed the configuration of {name}: boot disk");
-        self.vm_event("vm.changed", name, message);
+        self.vm_event(event_kind!("vm.changed"), name, message);
     }
 
     /// Whether any host could run the VM with `spec`. Labels, the note, protection, autostart, the migration policy, I/O
@@ -319,7 +320,7 @@ impl Tx<'_> {
             "{caller} changed the configuration of {name}: {}",
             settings.join(", ")
         );
-        self.vm_event("vm.changed", name, message);
+        self.vm_event(event_kind!("vm.changed"), name, message);
     }
 }
 

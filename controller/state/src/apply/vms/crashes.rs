@@ -7,6 +7,7 @@ use drover_proto::v1::{CrashKind, GuestCrash, SendNmiRequest, Vm, VmRun, VmState
 use drover_proto::{ApiError, Code};
 
 use crate::apply::{Applied, Tx};
+use crate::event_kind;
 use crate::levels::GUEST_CRASHES;
 use crate::limits::{CRASH_CONSOLES_MAX, MODEL_GUESTS};
 use crate::state::index::VmBy;
@@ -31,7 +32,11 @@ impl Tx<'_> {
         let vm = self.vm_mut(name);
         // Using the time keeps the NMI number above any number that was lost in a cluster restore.
         vm.nmi = now_ms.max(vm.nmi + 1);
-        self.vm_event("vm.nmi", name, format!("{caller} sent an NMI to {name}"));
+        self.vm_event(
+            event_kind!("vm.nmi"),
+            name,
+            format!("{caller} sent an NMI to {name}"),
+        );
         Ok(self.vm_response(name, true))
     }
 
@@ -64,8 +69,8 @@ impl Tx<'_> {
             rebooted: false,
         };
         let (kind, what) = match crash.kind() {
-            CrashKind::Hang => ("vm.hung", "has stopped feeding its watchdog"),
-            CrashKind::Panic | CrashKind::Unspecified => ("vm.panicked", "has panicked"),
+            CrashKind::Hang => (event_kind!("vm.hung"), "has stopped feeding its watchdog"),
+            CrashKind::Panic | CrashKind::Unspecified => (event_kind!("vm.panicked"), "has panicked"),
         };
         self.make_room_for_console(name);
         self.vm_mut(name).last_crash = Some(crash);

@@ -24,6 +24,7 @@ use super::boot::check_detachable;
 use super::restarts::{check_restartable, explain_restart};
 use crate::apply::{Applied, Tx, bounded, reason};
 use crate::conflicts::{Intent, check_free};
+use crate::event_kind;
 use crate::fields::{quoted, truncate};
 use crate::levels::{ALL_CONFLICTS, FAILOVER, HOST_DATA, LOST_SHUTDOWNS, PENDING_DETACHES};
 use crate::limits::{
@@ -218,7 +219,7 @@ impl Tx<'_> {
         self.settle_lost_volume(name, &volume);
         let caller = self.caller;
         self.vm_event(
-            "vm.attach",
+            event_kind!("vm.attach"),
             name,
             format!("{caller} attached volume {volume} to {name}"),
         );
@@ -241,7 +242,7 @@ impl Tx<'_> {
             "{} withdrew the detach of volume {volume} from {name}",
             self.caller
         );
-        self.vm_event("vm.attach", name, message);
+        self.vm_event(event_kind!("vm.attach"), name, message);
         self.vm_response(name, true)
     }
 
@@ -281,7 +282,7 @@ impl Tx<'_> {
         *self.spec_mut(name) = spec;
         let VmNic { network, mac, .. } = &only.nics[0];
         let message = format!("{} attached the NIC {mac} in {network} to {name}", self.caller);
-        self.vm_event("vm.attach", name, message);
+        self.vm_event(event_kind!("vm.attach"), name, message);
         Ok(self.vm_response(name, true))
     }
 
@@ -327,7 +328,7 @@ impl Tx<'_> {
         let revision = spec.devices_revision;
         mark(spec, revision);
         let message = format!("{} requested to detach {what} from {name}", self.caller);
-        self.vm_event("vm.detach", name, message);
+        self.vm_event(event_kind!("vm.detach"), name, message);
         if !runs {
             self.remove_detached(name, |_, _| true);
         }
@@ -340,7 +341,7 @@ impl Tx<'_> {
         if vm.lost_volumes.contains(volume) {
             self.settle_lost_volume(name, volume);
             let message = format!("{} gave up the lost volume {volume} of {name}", self.caller);
-            self.vm_event("vm.detached", name, message);
+            self.vm_event(event_kind!("vm.detached"), name, message);
             return Ok(self.vm_response(name, true));
         }
         check_detachable(vm, volume)?;
@@ -374,7 +375,11 @@ impl Tx<'_> {
         let nics = nics.map(|nic| format!("the NIC {} in {}", nic.mac, nic.network));
         let dropped: Vec<String> = disks.chain(nics).collect();
         for what in dropped {
-            self.vm_event("vm.detached", name, format!("{what} was detached from {name}"));
+            self.vm_event(
+                event_kind!("vm.detached"),
+                name,
+                format!("{what} was detached from {name}"),
+            );
         }
     }
 
@@ -465,7 +470,7 @@ impl Tx<'_> {
         for device in troubled {
             let why = device.reason.clone().unwrap_or_default();
             let message = text![name, ": volume ", &device.volume, ": ", &why];
-            self.vm_event("vm.disk_trouble", name, message);
+            self.vm_event(event_kind!("vm.disk_trouble"), name, message);
         }
     }
 
@@ -491,7 +496,7 @@ impl Tx<'_> {
             self.press_power_button(name, asked.force_after_ms);
             let caller = self.caller;
             self.vm_event(
-                "vm.shutdown",
+                event_kind!("vm.shutdown"),
                 name,
                 format!("{caller} requested a shutdown of {name}"),
             );
@@ -523,8 +528,8 @@ impl Tx<'_> {
         // If the host is lost, failover starts the next run, after waiting for the BMC and the grace period.
         check_restartable(vm)?;
         let (kind, action) = match self.state.shutdown() {
-            Some(_) => ("vm.stop", "stop"),
-            None => ("vm.restarting", "restart"),
+            Some(_) => (event_kind!("vm.stop"), "stop"),
+            None => (event_kind!("vm.restarting"), "restart"),
         };
         let message = format!("the guest of {name} has not shut down in time: its {action} is forced");
         self.vm_event(kind, name, message);

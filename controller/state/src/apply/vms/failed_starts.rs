@@ -11,6 +11,7 @@ use drover_proto::Code;
 use drover_proto::v1::{CancelStart, NoteHostProblem, Reason, VmState};
 
 use crate::apply::{Applied, Tx, bounded, reason};
+use crate::event_kind;
 use crate::levels::HOST_PROBLEMS;
 use crate::limits::{FAILED_HOSTS_MAX, SUSPECT_MS};
 use crate::state::{epoch_of, host_of};
@@ -23,9 +24,13 @@ impl Tx<'_> {
         if host.problem != problem {
             host.problem.clone_from(&problem);
             match problem {
-                Some(why) => self.host_event("host.unhealthy", name, format!("{name}: {}", why.message)),
+                Some(why) => self.host_event(
+                    event_kind!("host.unhealthy"),
+                    name,
+                    format!("{name}: {}", why.message),
+                ),
                 None => self.host_event(
-                    "host.healthy",
+                    event_kind!("host.healthy"),
                     name,
                     format!("the data folder of {name} works again"),
                 ),
@@ -57,7 +62,7 @@ impl Tx<'_> {
             false => Code::StartTimeout,
         };
         let why = self.stored(bounded(&reason(code, message)));
-        self.vm_event("vm.start_cancelled", name, &why);
+        self.vm_event(event_kind!("vm.start_cancelled"), name, &why);
         self.set_vm_state(name, VmState::Stopping, Some(why));
         Ok(self.vm_response(name, true))
     }

@@ -6,11 +6,13 @@ use drover_proto::v1::command::Kind;
 use drover_proto::v1::{Command, RestartPolicy};
 
 use crate::apply::{Applied, Effect, Tx};
+use crate::event_kind;
 use crate::levels::LOCAL_POOLS;
+use crate::notifications::EventKind;
 use crate::scheduling::failover::{Candidates, local_volumes, obstacle};
 use crate::state::spec_of;
 
-const NO_FAILOVER: &str = "vm.no_failover";
+const NO_FAILOVER: EventKind = event_kind!("vm.no_failover");
 
 /// The VM whose host requirements the command may change.
 fn changed_vm(kind: &Kind) -> Option<&str> {
@@ -32,7 +34,8 @@ impl Tx<'_> {
         let watched = watched
             .filter(|name| self.state.feature_level >= LOCAL_POOLS && self.lasting_obstacle(name).is_none());
         let response = self.with_operations(command)?;
-        let is_told = |effect: &Effect| matches!(effect, Effect::Event(event) if event.kind == NO_FAILOVER);
+        let is_told =
+            |effect: &Effect| matches!(effect, Effect::Event(event) if event.kind == NO_FAILOVER.name());
         if let Some(name) = watched
             && !self.effects.iter().any(is_told)
             && let Some(why) = self.lasting_obstacle(name)

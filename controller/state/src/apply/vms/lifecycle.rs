@@ -28,6 +28,7 @@ use crate::apply::storage::failed_restores::check_no_cancelled_restore;
 use crate::apply::storage::lost_volumes::check_no_lost_volumes;
 use crate::apply::{Applied, Tx, bounded, reason};
 use crate::conflicts::{Intent, check_free, check_not_being_restored};
+use crate::event_kind;
 use crate::fields::{self, listed, quoted};
 use crate::hosts::cluster_shutdown::check_not_shut_down;
 use crate::levels::{ADDRESS_CHANGES, SAVED_VOLUME_OWNERS};
@@ -125,7 +126,11 @@ impl Tx<'_> {
         vm.set_state(if start { VmState::Pending } else { VmState::Stopped });
         self.state.vms.insert(name.clone(), vm);
         let caller = self.caller;
-        self.vm_event("vm.created", &name, format!("{caller} created {name}"));
+        self.vm_event(
+            event_kind!("vm.created"),
+            &name,
+            format!("{caller} created {name}"),
+        );
     }
 
     pub(crate) fn start_vm(&mut self, StartVm { name }: &StartVm) -> Applied {
@@ -153,7 +158,11 @@ impl Tx<'_> {
             self.set_vm_state(name, VmState::Pending, None);
         }
         let caller = self.caller;
-        self.vm_event("vm.start", name, format!("{caller} requested to start {name}"));
+        self.vm_event(
+            event_kind!("vm.start"),
+            name,
+            format!("{caller} requested to start {name}"),
+        );
         Ok(self.vm_response(name, true))
     }
 
@@ -173,7 +182,11 @@ impl Tx<'_> {
             return Ok(self.vm_response(name, true));
         }
         let caller = self.caller;
-        self.vm_event("vm.stop", name, format!("{caller} requested to stop {name}"));
+        self.vm_event(
+            event_kind!("vm.stop"),
+            name,
+            format!("{caller} requested to stop {name}"),
+        );
         self.stop_run(name);
         Ok(self.vm_response(name, true))
     }
@@ -186,7 +199,11 @@ impl Tx<'_> {
         let mut response = self.vm_response(name, true);
         if !was_deleting {
             let caller = self.caller;
-            self.vm_event("vm.delete", name, format!("{caller} requested to delete {name}"));
+            self.vm_event(
+                event_kind!("vm.delete"),
+                name,
+                format!("{caller} requested to delete {name}"),
+            );
             if self.state.feature_level >= ADDRESS_CHANGES {
                 self.remove_forwards_to(name);
             }
@@ -315,7 +332,7 @@ impl Tx<'_> {
         self.forget_guest(name);
         self.set_vm_state(name, VmState::Starting, None);
         self.vm_event(
-            "vm.placed",
+            event_kind!("vm.placed"),
             name,
             format!("{name} starts on {host} in epoch {epoch}"),
         );
@@ -344,7 +361,15 @@ impl Tx<'_> {
             .as_ref()
             .map_or_else(|| text![name, " waits for a host"], Text::from);
         self.set_vm_state(name, VmState::Pending, why);
-        self.vm_event(if restart { "vm.restart" } else { "vm.pending" }, name, message);
+        self.vm_event(
+            if restart {
+                event_kind!("vm.restart")
+            } else {
+                event_kind!("vm.pending")
+            },
+            name,
+            message,
+        );
         Ok(self.vm_response(name, true))
     }
 
@@ -467,9 +492,9 @@ impl Tx<'_> {
             why.filter(|_| reported == VmState::Paused).map(bounded),
         );
         let (kind, does) = if reported == VmState::Running {
-            ("vm.running", "runs")
+            (event_kind!("vm.running"), "runs")
         } else {
-            ("vm.paused", "is paused")
+            (event_kind!("vm.paused"), "is paused")
         };
         self.vm_event(kind, name, format!("{name} {does} on {host}"));
         self.on_new_run(name);
@@ -483,7 +508,11 @@ impl Tx<'_> {
         }
         self.end_run_tasks(name, format!("{name} rebooted"), &why);
         self.set_vm_state(name, VmState::Pending, Some(why));
-        self.vm_event("vm.reset", name, format!("{name} rebooted and is started again"));
+        self.vm_event(
+            event_kind!("vm.reset"),
+            name,
+            format!("{name} rebooted and is started again"),
+        );
         let vm = self.vm_mut(name);
         let started_ms = vm.started_ms;
         // Pinning and placement rules apply only when the VM moves.
@@ -534,7 +563,7 @@ impl Tx<'_> {
         let message = text![name, " failed: ", with_code(&why)];
         self.set_vm_state(name, VmState::Failed, Some(why.clone()));
         self.plan_restart(name, &why);
-        self.vm_event("vm.failed", name, message);
+        self.vm_event(event_kind!("vm.failed"), name, message);
     }
 
     /// Handles the end of a run: the VM is stopped, waits for its next start, or is deleted.
@@ -565,7 +594,7 @@ impl Tx<'_> {
             .err()
             .filter(|_| next == VmState::Pending);
         self.set_vm_state(name, next, awaited.map(Reason::from));
-        self.vm_event("vm.stopped", name, message);
+        self.vm_event(event_kind!("vm.stopped"), name, message);
         if was_restarting {
             let spec = spec_of(self.vm_mut(name)).clone();
             self.start_on_own_host(name, &spec);
@@ -596,7 +625,7 @@ impl Tx<'_> {
                 message = format!("{message}; its {kind} remain: {}", listed(names));
             }
         }
-        self.vm_event("vm.deleted", name, message);
+        self.vm_event(event_kind!("vm.deleted"), name, message);
         self.keep_labels_in_operations(&vm);
         self.keep_backups_of_deleted(&vm);
         self.remember_nics(spec_of(&vm));

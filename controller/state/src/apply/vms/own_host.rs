@@ -14,6 +14,7 @@ use drover_proto::v1::command::Kind;
 use drover_proto::v1::{CommandResponse, RestartPolicy, Vm};
 
 use crate::apply::Tx;
+use crate::event_kind;
 use crate::levels::OWN_HOST_RESTARTS;
 use crate::state::index::By;
 use crate::state::{State, spec_of};
@@ -117,6 +118,6 @@ impl Tx<'_> {
                 "guests now outlast the loss of any controller's machine, so VMs with the restart policy auto can be highly available"
             }
         };
-        self.cluster_event("cluster.availability", message.to_owned());
+        self.cluster_event(event_kind!("cluster.availability"), message.to_owned());
     }
 }

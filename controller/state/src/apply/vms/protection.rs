@@ -18,6 +18,7 @@ use crate::apply::migrations::own_copies;
 use crate::apply::storage::volumes::answer;
 use crate::apply::{Applied, Tx};
 use crate::conflicts::{Intent, check_free, check_not_being_restored, check_not_moving};
+use crate::event_kind;
 use crate::reasons::vm_name;
 use crate::state::{State, spec_of};
 use crate::storage::host_data::{Item, belongs_to, data_on};
@@ -168,6 +169,6 @@ impl Tx<'_> {
             true => format!("{} protected {name}", self.caller),
             false => format!("{} ended the protection of {name}", self.caller),
         };
-        Ok(self.record_volume("volume.protection_changed", volume, message))
+        Ok(self.record_volume(event_kind!("volume.protection_changed"), volume, message))
     }
 }

@@ -10,6 +10,7 @@ use crate::apply::recovery::conflicts::{has_not_resumed, is_unconfirmed};
 use crate::apply::storage::volumes::answer;
 use crate::apply::{Applied, Tx};
 use crate::conflicts::{Intent, check_free, check_no_operation};
+use crate::event_kind;
 use crate::fields::{self, quoted};
 use crate::levels::{RENAMED_SUBJECTS, REPORTED_RUNS, VOLUME_IDENTITIES};
 use crate::limits::EPOCH_MAX;
@@ -41,12 +42,12 @@ impl Tx<'_> {
         }
         check_no_operation(self.state, Code::VmState, &format!("vm/{old}"))?;
         let message = format!("{} renamed {old} to {new}", self.caller);
-        self.vm_event("vm.renamed", old, message.clone());
+        self.vm_event(event_kind!("vm.renamed"), old, message.clone());
         let used = self.change_vm_name(old, new);
         // Raise the epoch, so that a late report of an earlier VM of this name does not look like a newer run.
         let placement = self.vm_mut(new).placement.get_or_insert_default();
         placement.epoch = placement.epoch.max(used);
-        self.vm_event("vm.renamed", new, message);
+        self.vm_event(event_kind!("vm.renamed"), new, message);
         Ok(self.vm_response(new, true))
     }
 
@@ -197,7 +198,7 @@ impl Tx<'_> {
                 "{} is named {aside} now: another VM got its name after the backup",
                 run.vm
             );
-            self.vm_event("vm.renamed", &aside, message);
+            self.vm_event(event_kind!("vm.renamed"), &aside, message);
             if self.state.feature_level >= REPORTED_RUNS {
                 self.hold_reported(&aside, "its reported run is from before another VM got its name");
             }
@@ -206,7 +207,7 @@ impl Tx<'_> {
         self.note_unproven_end(&old);
         self.change_vm_name(&old, &run.vm);
         let message = format!("{old} was renamed to {} after the backup", run.vm);
-        self.vm_event("vm.renamed", &run.vm, message);
+        self.vm_event(event_kind!("vm.renamed"), &run.vm, message);
         true
     }
 
@@ -234,7 +235,7 @@ impl Tx<'_> {
         self.state.volumes.insert(new.to_owned(), volume.clone());
         for name in [old, new] {
             let message = format!("{} renamed {old} to {new}", self.caller);
-            self.event("volume.renamed", format!("volume/{name}"), message);
+            self.event(event_kind!("volume.renamed"), format!("volume/{name}"), message);
         }
         Ok(answer(volume))
     }

@@ -14,6 +14,7 @@ use drover_proto::{ApiError, Code, text};
 
 use crate::apply::{Applied, Tx, reason};
 use crate::conflicts::{Intent, check_free};
+use crate::event_kind;
 use crate::fields::invalid;
 use crate::reasons::stored;
 use crate::scheduling::placement::check_next_run;
@@ -47,7 +48,7 @@ impl Tx<'_> {
         };
         let kind = if asked.force { "forced restart" } else { "restart" };
         let message = format!("{} requested a {kind} of {name}", self.caller);
-        self.vm_event("vm.restarting", name, message);
+        self.vm_event(event_kind!("vm.restarting"), name, message);
         self.vm_mut(name).restarting = true;
         if asked.force {
             self.force_restart(name);

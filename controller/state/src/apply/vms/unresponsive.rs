@@ -9,6 +9,7 @@ use drover_proto::v1::VmState;
 
 use super::restarts::explain_restart;
 use crate::apply::{Applied, Tx, reason};
+use crate::event_kind;
 use crate::levels::OWN_HOST_RESTARTS;
 use crate::reasons::stored;
 use crate::state::host_of;
@@ -31,8 +32,11 @@ impl Tx<'_> {
             false => format!("check the host's storage, or kill it with `ctl vm restart {name} --force`"),
         };
         let (kind, message) = match unresponsive {
-            true => ("vm.unresponsive", format!("{vmm} does not answer; {remedy}")),
-            false => ("vm.responsive", format!("{vmm} answers again")),
+            true => (
+                event_kind!("vm.unresponsive"),
+                format!("{vmm} does not answer; {remedy}"),
+            ),
+            false => (event_kind!("vm.responsive"), format!("{vmm} answers again")),
         };
         let vm = self.vm_mut(name);
         vm.reason = unresponsive.then(|| stored(level, reason(Code::VmmUnresponsive, message.clone())));

@@ -1,5 +1,6 @@
 //! Tests users, tokens, teams and quotas.
 
+mod audit_values;
 pub mod handovers;
 pub mod join_tokens;
 mod last_admin;

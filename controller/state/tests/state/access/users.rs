@@ -13,7 +13,7 @@ use drover_proto::v1::{
 use drover_state::access::{
     check_join_token, check_token, hash_secret, list_audit, list_tokens, list_users, recheck_token,
 };
-use drover_state::levels::{ACCESS, USERS_REQUEST_IDS};
+use drover_state::levels::{ACCESS, FEATURE_LEVEL, USERS_REQUEST_IDS};
 use drover_state::limits::{
     AUDIT_MAX, SESSION_MS, SESSIONS_OF_USER_MAX, TOKEN_MS, TOKENS_OF_USER_MAX, USERS_MAX,
 };
@@ -275,6 +275,34 @@ fn tokens_of_a_user_are_limited_and_a_new_session_ends_the_oldest() {
 }
 
 #[test]
+fn own_password_change_keeps_only_the_callers_session_and_undoes_no_other_change() {
+    let mut c = cluster();
+    c.ok(Kind::RaiseFeatureLevel(RaiseFeatureLevel {
+        level: FEATURE_LEVEL,
+    }));
+    c.ok(create_user("ann"));
+    let (own, other) = (log_in(&mut c, "ann", "s1"), log_in(&mut c, "ann", "s2"));
+    let program = token(&mut c, "ann", "s3");
+    let command = Command {
+        now_ms: c.now_ms,
+        caller: "user/ann".into(),
+        token: own.clone(),
+        kind: Some(change_user("ann", |ann| {
+            (ann.password, ann.password_hash) = (Some(String::new()), OTHER_HASH.into());
+            ann.replaced_hash = HASH.into();
+        })),
+        ..Command::default()
+    };
+    into_result(apply(&mut c.state, &command).0).unwrap();
+    assert_eq!(c.state.user("ann").unwrap().password_hash, OTHER_HASH);
+    assert!(is_valid(&c, &own, "s1") && is_valid(&c, &program, "s3"));
+    assert!(!is_valid(&c, &other, "s2"));
+    // This request verified the old password before the change.
+    let overtaken = into_result(apply(&mut c.state, &command).0).unwrap_err();
+    assert_eq!(overtaken.field, "current_password");
+}
+
+#[test]
 fn password_change_ends_all_sessions_and_logins_in_progress() {
     let mut c = cluster();
     c.ok(create_user("ann"));
@@ -407,6 +435,7 @@ fn audit_log_records_each_user_request_once() {
             action: "StartVm".into(),
             subject: "vm/vm9".into(),
             request_id: "r1".into(),
+            changes: None,
             error: (refused.error.clone()).map(|why| drover_proto::v1::Reason {
                 details: Vec::new(),
                 ..why

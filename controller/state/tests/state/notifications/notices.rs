@@ -3,11 +3,11 @@
 use drover_proto::Code;
 use drover_proto::v1::command::Kind;
 use drover_proto::v1::{
-    NoticeItem, RecordDelivery, RecordNotice, RemoveNotifyTargetRequest, SetClock, SetNotifyTargetRequest,
-    Severity,
+    NoticeItem, NotifyFormat, RecordDelivery, RecordNotice, RemoveNotifyTargetRequest, SetClock,
+    SetNotifyTargetRequest, Severity,
 };
 use drover_state::State;
-use drover_state::levels::{FEATURE_LEVEL, level_of};
+use drover_state::levels::{FEATURE_LEVEL, UNCHANGED_TARGETS, level_of};
 use drover_state::limits::HOSTS_MAX;
 use drover_state::notifications::{News, PAST_ITEMS_MAX, PROBLEMS_OF_KIND_MAX};
 
@@ -188,10 +188,34 @@ fn an_untested_change_keeps_the_failure_and_the_missed_message() {
 fn a_result_does_not_count_for_the_replacement_of_its_target() {
     let mut c = cluster();
     let late = result(&c, "ops", "");
-    c.ok(set_target("ops", true, 0));
+    c.ok(Kind::SetNotifyTarget(SetNotifyTargetRequest {
+        name: "ops".into(),
+        replace: true,
+        url: Some("https://hooks.example.com/new".into()),
+        ..SetNotifyTargetRequest::default()
+    }));
     announce(&mut c, |_| ());
     c.ok(late);
     assert_eq!(pending(&c, "ops"), [(News::Began, "host/host1")]);
+}
+
+#[test]
+fn a_target_that_is_saved_with_its_defaults_keeps_its_position_from_level_5_on() {
+    for (level, keeps_position) in [(UNCHANGED_TARGETS - 1, false), (UNCHANGED_TARGETS, true)] {
+        let mut c = formed_at_level("prod", START_MS, level);
+        c.ok(set_target("ops", false, 0));
+        announce(&mut c, |notice| notice.began.push(host_down(1)));
+        let before = c.state.delivery("ops").cloned().unwrap();
+        c.ok(Kind::SetNotifyTarget(SetNotifyTargetRequest {
+            name: "ops".into(),
+            replace: true,
+            url: Some("https://hooks.example.com/…".into()),
+            format: Some(NotifyFormat::Json.into()),
+            severity: Some(Severity::Warning.into()),
+            ..SetNotifyTargetRequest::default()
+        }));
+        assert_eq!(c.state.delivery("ops"), keeps_position.then_some(&before));
+    }
 }
 
 #[test]

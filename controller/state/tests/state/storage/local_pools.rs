@@ -5,12 +5,12 @@ use std::collections::BTreeMap;
 use drover_proto::Code;
 use drover_proto::v1::command::Kind;
 use drover_proto::v1::{
-    CreateVolume, HostSpec, Image, PoolStatus, RaiseFeatureLevel, RemoveHostRequest, RestoreVm,
-    SnapshotUpdate, Volume,
+    CreateVolume, HostSpec, Image, Policy, PoolStatus, RaiseFeatureLevel, RemoveHostRequest, RestoreVm,
+    SetPolicyRequest, SnapshotUpdate, Volume,
 };
 use drover_state::levels::LOCAL_POOLS;
 use drover_state::placement::{Purpose, select_host};
-use drover_state::{failover_obstacle, pool_space_update, vms_without_failover};
+use drover_state::{admission, failover_obstacle, pool_space_update, vms_without_failover};
 
 use crate::common::*;
 
@@ -232,4 +232,20 @@ fn drain_estimate_caps_disk_bytes_at_pool_usage() {
     report_space(&mut c, "host1", [999, 1_000]);
     // The estimate now covers 1 GiB of disk data instead of 10 GiB, at 110 MiB/s.
     assert_eq!(full_ms - expected_ms(&c), 93_090 - 9_309);
+}
+
+#[test]
+fn a_vm_on_a_local_disk_needs_no_spare_capacity() {
+    let mut c = cluster(&[]);
+    run_with_disk(&mut c, "local-host1");
+    c.ok(Kind::SetPolicy(SetPolicyRequest {
+        policy: Some(Policy {
+            failures_to_tolerate: 1,
+            enforce: true,
+            balance: false,
+        }),
+        ..SetPolicyRequest::default()
+    }));
+    assert_eq!(admission::missing_capacity(&c.state), None);
+    admission::admit_start(&c.state, &vm_spec("other")).unwrap();
 }

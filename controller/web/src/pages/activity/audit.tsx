@@ -1,13 +1,18 @@
+import { useState } from "preact/hooks";
+
 import { usePagedList } from "../../api/paged";
 import { forbidden } from "../../api/session";
+import type { AuditRecord } from "../../api/types";
+import { callerFilter, resultOf, subjectFilter, summaryOf } from "../../lib/audit";
 import { query, setQuery } from "../../lib/router";
 import { callerName, inWords } from "../../lib/words";
+import { Button } from "../../parts/buttons/button";
 import { LongTable } from "../../parts/tables/long-table";
 import { Notice, Problem } from "../../parts/feedback/notice";
 import { Status } from "../../parts/feedback/status";
 import { Subject } from "../../parts/text/subject";
 import { Ago } from "../../parts/text/time";
-import { unbroken } from "../../parts/text/unbroken";
+import { RecordDialog } from "./audit-record";
 
 export function AuditLog() {
   const denied = forbidden("admin");
@@ -16,10 +21,10 @@ export function AuditLog() {
   return (
     <>
       <search class="row">
-        <Filter name="caller" value={caller} label="Caller, e.g. user/ada" />
-        <Filter name="subject" value={subject} label="Object, e.g. vm/web" />
+        <Filter name="caller" value={caller} label="Caller, e.g. ada" />
+        <Filter name="subject" value={subject} label="Object, e.g. host/host1" />
       </search>
-      <Records key={`${caller} ${subject}`} caller={caller} subject={subject} />
+      <Records key={`${caller} ${subject}`} caller={callerFilter(caller)} subject={subjectFilter(subject)} />
     </>
   );
 }
@@ -41,12 +46,15 @@ function Records({ caller, subject }: { caller: string; subject: string }) {
   // Every change emits an event, so refresh on all events.
   const list = usePagedList("/audit", { query: { caller, subject } }, "");
   const { pages } = list;
+  const [opened, setOpened] = useState<AuditRecord | null>(null);
+  const scope = [caller && ` by ${caller}`, subject && ` of ${subject}`].join("");
   return (
     <>
       <div class="row" role="status">
         {list.error.value && <Problem error={list.error.value} />}
-        {list.version.value > 0 && pages.count === 0 && <span class="muted">No matching changes.</span>}
+        {list.version.value > 0 && pages.count === 0 && <span class="muted">No changes{scope}.</span>}
       </div>
+      {opened && <RecordDialog record={opened} onClose={() => setOpened(null)} />}
       <LongTable
         label="Changes"
         count={pages.count}
@@ -54,31 +62,31 @@ function Records({ caller, subject }: { caller: string; subject: string }) {
         onLook={list.look}
         head={
           <tr>
-            <th class="when">Time</th>
+            <th class="when wide">Time</th>
             <th class="who">Caller</th>
             <th>Action</th>
-            <th class="wide">Result</th>
+            <th class="result">Result</th>
+            <th class="wide">Details</th>
             <th class="who wide">Source</th>
           </tr>
         }
         rows={({ first, end }) =>
           pages.slice(first, end).map((record, index) => (
             <tr key={record.seq} aria-rowindex={first + index + 2}>
-              <td>
+              <td class="wide">
                 <Ago ms={record.time_ms} />
               </td>
               <td title={record.caller}>{callerName(record.caller)}</td>
               <td title={record.subject ?? ""}>
                 {inWords(record.action)} {record.subject && <Subject subject={record.subject} />}
               </td>
-              <td class="wide" title={record.error?.message}>
-                {record.error ? (
-                  <Status tone="warn">
-                    <span>{unbroken(record.error.message)}</span>
-                  </Status>
-                ) : (
-                  <Status tone="good">done</Status>
-                )}
+              <td>
+                <Button little look="quiet" onClick={() => setOpened(record)}>
+                  <Status tone={resultOf(record).tone}>{resultOf(record).word}</Status>
+                </Button>
+              </td>
+              <td class="wide" title={summaryOf(record)}>
+                {summaryOf(record)}
               </td>
               <td class="wide muted" title={record.token ? `token ${record.token}` : "by certificate"}>
                 {record.from}

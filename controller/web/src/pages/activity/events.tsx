@@ -42,10 +42,11 @@ export function EventLog() {
       add(items);
     });
 
+  const wanted = about.trim().toLowerCase();
   const shown = (events ?? []).filter(
     ({ subject, message }) =>
       (kind === "" || kindOf(subject) === kind) &&
-      (about === "" || subject.includes(about) || message.includes(about)),
+      [subject, message].some((text) => text.toLowerCase().includes(wanted)),
   );
   return (
     <>

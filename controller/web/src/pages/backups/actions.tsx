@@ -17,7 +17,7 @@ import { DialogButton } from "../../parts/dialogs/dialog-button";
 import { Check, Choice, NameField } from "../../parts/forms/field";
 import { useForm } from "../../parts/forms/form";
 import { Notice } from "../../parts/feedback/notice";
-import { PoolField } from "../../parts/storage/pool-field";
+import { TargetPoolField } from "../../parts/storage/pool-field";
 import { say } from "../../parts/feedback/toasts";
 import { type NetworkMapping, NetworksField } from "./networks-field";
 
@@ -210,7 +210,7 @@ function RestoreDialog({ backup, onClose }: Props) {
       )}
       {!isOneDisk && (
         <>
-          <PoolField {...field("pool")} />
+          <TargetPoolField {...field("pool")} />
           <NetworksField backup={backup} {...field("networks")} />
         </>
       )}
@@ -236,7 +236,7 @@ function AttachDialog({ backup, onClose }: Props) {
     <FormDialog title={`Attach ${nameOf(backup)}`} submit="Attach" onSubmit={submit} onClose={onClose}>
       <p>The disks are copied into new volumes. Detach and delete these when you have your files.</p>
       <NameField label="VM that gets the disks" {...field("to")} />
-      <PoolField {...field("pool")} />
+      <TargetPoolField {...field("pool")} />
       <Check checked={values.allowDamage} onValue={(allowDamage) => update({ allowDamage })}>
         {ALLOW_DAMAGE}
       </Check>

@@ -8,6 +8,7 @@ import { backupPolicies, backupStores } from "../../api/sources";
 import type { BackupPolicy, FreezePolicy } from "../../api/types";
 import { PERIODS, retentionForm, retentionOf, retentionText } from "../../lib/backups";
 import { listed } from "../../lib/labels";
+import { timeOfDay } from "../../lib/time-of-day";
 import { daysForm, daysOf, daysProblem } from "../../lib/weekdays";
 import { Confirm } from "../../parts/dialogs/confirm";
 import { FormDialog } from "../../parts/dialogs/dialog";
@@ -29,7 +30,8 @@ const FREEZING: readonly (readonly [FreezePolicy, string])[] = [
   ["never", "never"],
 ];
 
-const NOTHING_KEPT = Object.fromEntries(PERIODS.map((period) => [period, 0]));
+/** A retention without rules, which keeps all backups. */
+const NO_RULES = Object.fromEntries(PERIODS.map((period) => [period, 0]));
 
 export function PoliciesPanel() {
   const live = useLive(backupPolicies);
@@ -121,6 +123,7 @@ function valuesOf(policy: BackupPolicy | null, stores: string[]) {
     days: daysForm(policy?.days),
     timeZone: policy?.time_zone ?? "UTC",
     keep: retentionForm(policy?.keep ?? { daily: 7, monthly: 12 }),
+    keepsAll: policy !== null && PERIODS.every((period) => policy.keep[period] === 0),
     freeze: policy?.freeze ?? "auto",
     concurrency: String(policy?.concurrency ?? 0),
     bandwidth: String(policy?.bandwidth_mib_s ?? 0),
@@ -134,11 +137,11 @@ function bodyOf(values: ReturnType<typeof valuesOf>) {
   return {
     store: values.store,
     labels: values.labels,
-    times: listed(values.times),
+    times: listed(values.times).map(timeOfDay),
     days: daysOf(values.days),
     time_zone: values.timeZone,
     // The counts replace each other as a whole. With all of them, any two edits of the retention conflict.
-    keep: { ...NOTHING_KEPT, ...retentionOf(values.keep) },
+    keep: { ...NO_RULES, ...(!values.keepsAll && retentionOf(values.keep)) },
     freeze: values.freeze,
     concurrency: Number(values.concurrency),
     bandwidth_mib_s: Number(values.bandwidth),
@@ -155,7 +158,7 @@ function PolicyDialog({ policy, stores, onClose }: PolicyDialogProps) {
     valuesOf: (shown) => valuesOf(shown, stores),
     changeOf: byField(bodyOf),
   });
-  const keep = retentionOf(values.keep);
+  const keepsSome = values.keepsAll || retentionOf(values.keep) !== null;
   const submit = async () => {
     const path = { policy: values.name };
     if (policy) await save((body) => change("PATCH", "/backup-policies/{policy}", { path, body }));
@@ -168,7 +171,7 @@ function PolicyDialog({ policy, stores, onClose }: PolicyDialogProps) {
     <FormDialog
       title={policy ? `Policy ${policy.name}` : "New backup policy"}
       submit="Save"
-      why={daysProblem(values.days) ?? (keep ? null : "Keep at least one backup")}
+      why={daysProblem(values.days) ?? (keepsSome ? null : "Keep at least one backup")}
       onSubmit={submit}
       onClose={onClose}
     >
@@ -187,7 +190,10 @@ function PolicyDialog({ policy, stores, onClose }: PolicyDialogProps) {
         required
         {...field("timeZone")}
       />
-      <RetentionField {...field("keep")} />
+      <Check checked={values.keepsAll} onValue={(keepsAll) => update({ keepsAll })}>
+        Keep all backups
+      </Check>
+      {!values.keepsAll && <RetentionField {...field("keep")} />}
       <Check checked={values.paused} onValue={(paused) => update({ paused })}>
         Paused
       </Check>

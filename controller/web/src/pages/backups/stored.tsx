@@ -3,7 +3,7 @@
 import { useEffect, useRef } from "preact/hooks";
 
 import { touch, useLive } from "../../api/live";
-import { backupStatusOf, storedBackups } from "../../api/sources";
+import { backupStatuses, backupStatusOf, storedBackups } from "../../api/sources";
 import type { VmBackup, VmBackupList } from "../../api/types";
 import { bytes } from "../../lib/format";
 import { at } from "../../lib/path";
@@ -17,8 +17,21 @@ import { unbroken } from "../../parts/text/unbroken";
 import { BackupActions } from "./actions";
 import { BackupHealth } from "./health";
 
+/** The backups of `vm`, or each VM's newest if null. They are read again when the cluster's status of them changes. */
+function useStoredBackups(vm: string | null) {
+  const live = useLive(storedBackups(vm));
+  const statuses = useLive(vm === null ? backupStatuses : backupStatusOf(vm)).value;
+  const version = statuses && JSON.stringify(statuses);
+  const seen = useRef(version);
+  useEffect(() => {
+    if (seen.current !== null && seen.current !== version) touch("backups/");
+    seen.current = version;
+  }, [version]);
+  return { live, statuses };
+}
+
 export function NewestBackupsPanel() {
-  const live = useLive(storedBackups(null));
+  const { live } = useStoredBackups(null);
   return (
     <Panel title="Newest backup of each VM" flush>
       <Loaded live={live}>{(found) => <BackupTable found={found} />}</Loaded>
@@ -28,14 +41,7 @@ export function NewestBackupsPanel() {
 
 /** `vm` is a name or a UUID. */
 export function StoredBackups({ vm }: { vm: string }) {
-  const live = useLive(storedBackups(vm));
-  const statuses = useLive(backupStatusOf(vm)).value;
-  const version = statuses && JSON.stringify(statuses);
-  const seen = useRef(version);
-  useEffect(() => {
-    if (seen.current !== null && seen.current !== version) touch("backups/");
-    seen.current = version;
-  }, [version]);
+  const { live, statuses } = useStoredBackups(vm);
   return (
     <>
       {statuses?.map((status) => (

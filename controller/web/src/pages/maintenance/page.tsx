@@ -13,6 +13,7 @@ import { Status } from "../../parts/feedback/status";
 import { DrainingStep } from "./draining";
 import { PlanStep } from "./plan";
 import { RebootStep } from "./reboot";
+import { ReturnedVms } from "./returned";
 
 const STEPS: readonly (readonly [Step, string])[] = [
   ["plan", "Plan"],
@@ -43,6 +44,7 @@ export function MaintenancePage({ name }: { name: string }) {
             </p>
           ) : (
             <>
+              <ReturnedVms host={host} />
               <Steps host={host} />
               <CurrentStep host={host} />
             </>

@@ -12,7 +12,7 @@ import { useAction } from "../../parts/feedback/action";
 import { Button } from "../../parts/buttons/button";
 import { Notice, Problem } from "../../parts/feedback/notice";
 import { Panel } from "../../parts/layout/panel";
-import { PoolField } from "../../parts/storage/pool-field";
+import { TargetPoolField } from "../../parts/storage/pool-field";
 import { Name } from "../../parts/text/unbroken";
 
 export function hasNoRun({ state }: Vm): boolean {
@@ -60,7 +60,7 @@ export function StoppedTargets({ vm, placement }: { vm: Vm; placement: Placement
           </tbody>
         </table>
       </Panel>
-      {!forbidden("operator") && <PoolField value={pool} onValue={setPool} />}
+      <TargetPoolField value={pool} onValue={setPool} />
     </>
   );
 }

@@ -6,6 +6,7 @@ import { useLive } from "../../api/live";
 import { seesCluster } from "../../api/session";
 import { ceph } from "../../api/sources";
 import { Page } from "../../parts/layout/page";
+import { DeletedVmsSnapshots } from "../vm/snapshots";
 import { CephSection } from "./ceph";
 import { ImagesPanel } from "./images";
 import { PoolsPanel } from "./pools";
@@ -40,6 +41,7 @@ export function StoragePage({ tab }: { tab: keyof typeof TABS }) {
   return (
     <Page title="Storage" filling={tab === "Volumes"} state={tabs}>
       <Content />
+      {tab === "Trash" && <DeletedVmsSnapshots />}
     </Page>
   );
 }

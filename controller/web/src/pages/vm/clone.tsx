@@ -18,7 +18,7 @@ import { DialogButton } from "../../parts/dialogs/dialog-button";
 import { NameField } from "../../parts/forms/field";
 import { Loaded } from "../../parts/feedback/loaded";
 import { CancelButton, OperationProgress, PROGRESS_MS } from "../../parts/cluster/operation";
-import { PoolField } from "../../parts/storage/pool-field";
+import { TargetPoolField } from "../../parts/storage/pool-field";
 
 interface Started {
   /** ID of the operation. */
@@ -90,7 +90,7 @@ function CloneDialog({ vm, onStarted, onClose }: CloneDialogProps) {
         </p>
       )}
       <NameField label="Name of the new VM" value={name} onValue={setName} />
-      {!forbidden("operator") && <PoolField value={pool} onValue={setPool} />}
+      <TargetPoolField value={pool} onValue={setPool} />
       <CopyFields labels={vm.spec.labels} value={copy} onValue={setCopy} />
     </FormDialog>
   );

@@ -20,6 +20,7 @@ import { OperationsPanel } from "./operations";
 import { ProblemsOnOtherTabs } from "./problems";
 import { RenameButton } from "./rename";
 import { RestartButton } from "./restart";
+import { DeletedVmsSnapshots } from "./snapshots";
 import { Standing } from "./standing";
 import { TabBar, TabContent } from "./tabs";
 
@@ -46,6 +47,7 @@ export function VmPage({ name }: { name: string }) {
           </>
         )}
       </Loaded>
+      {!vm && live.error?.status === 404 && <DeletedVmsSnapshots name={name} />}
     </Page>
   );
 }

@@ -1,9 +1,9 @@
 import { useState } from "preact/hooks";
 
 import { change } from "../../api/client";
-import { touch, useLive } from "../../api/live";
-import { forbidden } from "../../api/session";
-import { snapshotsOf } from "../../api/sources";
+import { type Live, touch, useLive } from "../../api/live";
+import { forbidden, forbiddenForAllVms } from "../../api/session";
+import { snapshots, snapshotsOf } from "../../api/sources";
 import type { FreezePolicy, Snapshot, SnapshotPhase, Vm } from "../../api/types";
 import { protection } from "../../api/vm-actions";
 import { bytes, micros, percent } from "../../lib/format";
@@ -14,10 +14,11 @@ import { Button } from "../../parts/buttons/button";
 import { Confirm } from "../../parts/dialogs/confirm";
 import { CopyFields, type CopyOptions } from "../../parts/vms/copy-fields";
 import { FormDialog } from "../../parts/dialogs/dialog";
+import { DialogButton } from "../../parts/dialogs/dialog-button";
 import { Check, Choice, TextField } from "../../parts/forms/field";
 import { LiveTable } from "../../parts/tables/live-table";
 import { Panel } from "../../parts/layout/panel";
-import { PoolField } from "../../parts/storage/pool-field";
+import { TargetPoolField } from "../../parts/storage/pool-field";
 import { Status } from "../../parts/feedback/status";
 import { Ago } from "../../parts/text/time";
 import { say } from "../../parts/feedback/toasts";
@@ -37,7 +38,10 @@ const TONES: Record<SnapshotPhase, Tone> = {
   unspecified: "warn",
 };
 
-type Question = { what: "take" } | { what: "restore" | "clone" | "move" | "delete"; snapshot: Snapshot };
+interface Question {
+  what: "restore" | "clone" | "move" | "delete";
+  snapshot: Snapshot;
+}
 
 /** Display name of a snapshot. Adds the ID if its VM was deleted, because the current VM may reuse the snapshot name. */
 function nameOf({ id, name, vm_deleted }: Snapshot): string {
@@ -45,7 +49,6 @@ function nameOf({ id, name, vm_deleted }: Snapshot): string {
 }
 
 export function SnapshotsPanel({ vm }: { vm: Vm }) {
-  const [question, setQuestion] = useState<Question | null>(null);
   const live = useLive(snapshotsOf(vm.name));
   const denied = forbidden("vm-user", vm.spec.labels);
   const whyNotTake =
@@ -54,17 +57,40 @@ export function SnapshotsPanel({ vm }: { vm: Vm }) {
       ? null
       : `The VM is ${vm.state}; snapshots require a running or a stopped VM`) ??
     (vm.migration !== null ? "Not available during a migration" : null);
-  const close = () => setQuestion(null);
   return (
     <Panel
       title="Snapshots"
       flush
       actions={
-        <Button little why={whyNotTake} onClick={() => setQuestion({ what: "take" })}>
+        <DialogButton little why={whyNotTake} dialog={(close) => <TakeDialog vm={vm} onClose={close} />}>
           Take a snapshot
-        </Button>
+        </DialogButton>
       }
     >
+      <SnapshotTable vm={vm} live={live} />
+    </Panel>
+  );
+}
+
+/** The snapshots that have outlived their VMs, if there are any. `name` selects the VMs of one name. */
+export function DeletedVmsSnapshots({ name }: { name?: string }) {
+  const live = useLive(name === undefined ? snapshots : snapshotsOf(name));
+  const value = live.value?.filter(({ vm_deleted }) => vm_deleted) ?? [];
+  if (value.length === 0) return null;
+  return (
+    <Panel title="Snapshots of deleted VMs" flush>
+      <SnapshotTable vm={null} live={{ ...live, value }} />
+    </Panel>
+  );
+}
+
+/** `vm` is null outside the page of an existing VM. */
+function SnapshotTable({ vm, live }: { vm: Vm | null; live: Live<Snapshot[]> }) {
+  const [question, setQuestion] = useState<Question | null>(null);
+  const close = () => setQuestion(null);
+  const unaffected = vm ? ` ${vm.name} and its disks are not affected.` : "";
+  return (
+    <>
       <LiveTable
         live={live}
         empty="No snapshots. A snapshot holds the VM's memory, devices and disks at one instant, or only its disks."
@@ -72,40 +98,52 @@ export function SnapshotsPanel({ vm }: { vm: Vm }) {
         wide={["Stored", "Guest paused", "Taken"]}
         row={(snapshot) => <Line key={snapshot.id} vm={vm} snapshot={snapshot} ask={setQuestion} />}
       />
-      {question?.what === "take" && <TakeDialog vm={vm} onClose={close} />}
       {question?.what === "clone" && <CloneDialog vm={vm} snapshot={question.snapshot} onClose={close} />}
       {question?.what === "move" && <MoveDialog snapshot={question.snapshot} onClose={close} />}
-      {question?.what === "restore" && <RestoreDialog vm={vm} snapshot={question.snapshot} onClose={close} />}
+      {question?.what === "restore" && vm && (
+        <RestoreDialog vm={vm} snapshot={question.snapshot} onClose={close} />
+      )}
       {question?.what === "delete" && (
         <Confirm
           title={`Delete the snapshot ${nameOf(question.snapshot)}?`}
           submit="Delete the snapshot"
-          loses={`The snapshot is deleted permanently. ${vm.name} and its disks are not affected.`}
+          loses={`The snapshot is deleted permanently.${unaffected}`}
           onSubmit={async () => {
             await change("DELETE", "/snapshots/{id}", { path: { id: question.snapshot.id } });
-            touch(`vm/${vm.name}`);
+            touch(`snapshot/${question.snapshot.id}`);
           }}
           onClose={close}
         />
       )}
-    </Panel>
+    </>
   );
 }
 
-function Line({ vm, snapshot, ask }: { vm: Vm; snapshot: Snapshot; ask: (question: Question) => void }) {
+function Line({
+  vm,
+  snapshot,
+  ask,
+}: {
+  vm: Vm | null;
+  snapshot: Snapshot;
+  ask: (question: Question) => void;
+}) {
   const { phase, progress, reason, vm_deleted } = snapshot;
   const name = nameOf(snapshot);
   const notReady = phase === "ready" ? null : `The snapshot is not ready (${phase})`;
-  const operator = forbidden("operator", vm.spec.labels);
+  // The cluster does the exact check for a deleted VM, because the snapshot does not show its labels.
+  const operator = vm ? forbidden("operator", vm.spec.labels) : forbiddenForAllVms("operator");
   const restoring =
-    vm.state === "stopped" ? null : `Stop ${vm.name} first, or create a new VM from the snapshot`;
+    vm?.state === "stopped" ? null : `Stop ${snapshot.vm} first, or create a new VM from the snapshot`;
   return (
     <tr>
       <th class="wrap">
         {name}
         {snapshot.disks_only && <div class="small muted">disks only</div>}
         {snapshot.consistency && <div class="small muted">{snapshot.consistency}</div>}
-        {vm_deleted && <div class="small muted">of a deleted VM with this name</div>}
+        {vm_deleted && (
+          <div class="small muted">{vm ? "of a deleted VM with this name" : `of ${snapshot.vm}`}</div>
+        )}
       </th>
       <td>
         <Status tone={TONES[phase]}>
@@ -120,7 +158,7 @@ function Line({ vm, snapshot, ask }: { vm: Vm; snapshot: Snapshot; ask: (questio
         <Ago ms={snapshot.created_ms} />
       </td>
       <td class="number">
-        {!vm_deleted && (
+        {vm && !vm_deleted && (
           <Button
             little
             look="quiet"
@@ -212,7 +250,7 @@ function MoveDialog({ snapshot, onClose }: { snapshot: Snapshot; onClose: () => 
   const [pool, setPool] = useState("");
   const submit = async () => {
     await change("POST", "/snapshots/{id}/move", { path: { id: snapshot.id }, body: { pool } });
-    touch(`vm/${snapshot.vm}`);
+    touch(`snapshot/${snapshot.id}`);
     say(`${snapshot.name} is being moved to pool ${pool}`);
   };
   return (
@@ -256,7 +294,7 @@ function RestoreDialog({ vm, snapshot, onClose }: RestoreProps) {
   );
 }
 
-function CloneDialog({ vm, snapshot, onClose }: RestoreProps) {
+function CloneDialog({ vm, snapshot, onClose }: Omit<RestoreProps, "vm"> & { vm: Vm | null }) {
   const [omitsMemory, setOmitsMemory] = useState(false);
   const hasMemory = !snapshot.disks_only && !omitsMemory;
   const [name, setName] = useState("");
@@ -277,7 +315,7 @@ function CloneDialog({ vm, snapshot, onClose }: RestoreProps) {
           : "The new VM is stopped. It has its own volumes, addresses and cloud-init identity."}
       </p>
       <TextField label="Name of the new VM" value={name} onValue={setName} required />
-      {!forbidden("operator") && <PoolField value={pool} onValue={setPool} />}
+      <TargetPoolField value={pool} onValue={setPool} />
       {!snapshot.disks_only && (
         <Check checked={omitsMemory} onValue={setOmitsMemory}>
           {WITHOUT_MEMORY}
@@ -290,7 +328,7 @@ function CloneDialog({ vm, snapshot, onClose }: RestoreProps) {
             : `Assign new addresses, so that the VM can run alongside ${snapshot.vm}`}
         </Check>
       )}
-      <CopyFields labels={snapshot.vm_deleted ? [] : vm.spec.labels} value={copy} onValue={setCopy} />
+      <CopyFields labels={vm && !snapshot.vm_deleted ? vm.spec.labels : []} value={copy} onValue={setCopy} />
     </FormDialog>
   );
 }

@@ -4,7 +4,7 @@ import type { Host } from "../../api/types";
 import { restartingVms } from "../../lib/drain";
 import { at } from "../../lib/path";
 import { Because } from "../feedback/notice";
-import { WithCommands } from "../text/commands";
+import { unbroken } from "../text/unbroken";
 
 /** The reasons why VMs have not begun to migrate, with their remedies. */
 export function DrainWaits({ host }: { host: Host }) {
@@ -12,7 +12,7 @@ export function DrainWaits({ host }: { host: Host }) {
     <>
       {host.drain?.waits.map(({ message }) => (
         <p key={message} class="text-warn wrap">
-          <WithCommands text={message} />
+          {unbroken(message)}
         </p>
       ))}
     </>

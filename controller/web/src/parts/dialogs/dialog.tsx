@@ -3,7 +3,7 @@
 import "./dialog.css";
 
 import type { ComponentChildren } from "preact";
-import { useEffect, useId, useRef } from "preact/hooks";
+import { useEffect, useId, useLayoutEffect, useRef } from "preact/hooks";
 
 import { useAction } from "../feedback/action";
 import { Button } from "../buttons/button";
@@ -28,6 +28,13 @@ export function Dialog({ title, onClose, children, busy = false }: DialogProps &
       if (opener instanceof HTMLElement) opener.focus();
     };
   }, []);
+  // Browsers let a page prevent only the first `cancel` event, so the key must not cause one.
+  useLayoutEffect(() => {
+    if (!busy) return;
+    const ignoreEscape = (event: KeyboardEvent) => event.key === "Escape" && event.preventDefault();
+    window.addEventListener("keydown", ignoreEscape);
+    return () => window.removeEventListener("keydown", ignoreEscape);
+  }, [busy]);
   return (
     <dialog
       ref={box}

@@ -7,6 +7,7 @@ import { useEffect } from "preact/hooks";
 import { dismissSideEffects, keyOf, sideEffects } from "../../api/side-effects";
 import type { SideEffect } from "../../api/types";
 import { Button } from "../buttons/button";
+import { unbroken } from "../text/unbroken";
 import { Notice } from "./notice";
 
 /** The subjects are not links, because many of them no longer exist. */
@@ -18,7 +19,7 @@ export function SideEffectList({ effects }: { effects: readonly SideEffect[] }) 
         const more = effect.subject_count - effect.subjects.length;
         return (
           <li key={keyOf(effect)}>
-            {effect.message}
+            {unbroken(effect.message)}
             <div class="small">
               {effect.subjects.join(", ")}
               {more > 0 && ` and ${more} more`}

@@ -3,6 +3,7 @@
 import "./toasts.css";
 
 import { signal } from "@preact/signals";
+import { useLayoutEffect } from "preact/hooks";
 
 import type { ApiError } from "../../api/errors";
 import { Button } from "../buttons/button";
@@ -43,6 +44,10 @@ export function sayError(error: ApiError): void {
 }
 
 export function Toasts() {
+  // This component lasts for one log-in, so earlier messages are those of the previous user.
+  useLayoutEffect(() => {
+    toasts.value = [];
+  }, []);
   return (
     <div class="toasts" role="status">
       {toasts.value.map(({ id, text, error }) => (

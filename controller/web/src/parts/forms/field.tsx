@@ -1,7 +1,7 @@
 import "./field.css";
 
 import type { ComponentChildren } from "preact";
-import { useId, useLayoutEffect, useRef } from "preact/hooks";
+import { useId, useLayoutEffect, useRef, useState } from "preact/hooks";
 
 interface Common {
   label: string;
@@ -42,6 +42,12 @@ export function TextField(props: TextFieldProps) {
   const id = useId();
   const input = useRef<HTMLInputElement>(null);
   useLayoutEffect(() => input.current?.setCustomValidity(problem), [problem]);
+  // The form gets a text without blanks around it. The field keeps them, or no second word could be typed.
+  const [typed, setTyped] = useState("");
+  const onText = (text: string) => {
+    setTyped(text);
+    onValue(type === "text" ? text.trim() : text);
+  };
   // Preact's types require a literal, because some input types cannot have a list.
   const kind = type as "text";
   return (
@@ -56,9 +62,9 @@ export function TextField(props: TextFieldProps) {
         autocomplete={autocomplete}
         autocapitalize="none"
         spellcheck={false}
-        value={value}
+        value={type === "text" && typed.trim() === value ? typed : value}
         aria-describedby={hint ? `${id}-hint` : undefined}
-        onInput={(event) => onValue(event.currentTarget.value)}
+        onInput={(event) => onText(event.currentTarget.value)}
       />
       {options && (
         <datalist id={`${id}-options`}>

@@ -2,12 +2,12 @@
 
 import "./labels-field.css";
 
-import { useEffect, useId, useState } from "preact/hooks";
+import { useEffect, useId, useLayoutEffect, useRef, useState } from "preact/hooks";
 
 import { useLive } from "../../api/live";
 import { ownTeams, seesCluster } from "../../api/session";
 import { hosts, vmsMatching } from "../../api/sources";
-import { withLabels, words } from "../../lib/labels";
+import { replacements, withLabels, words } from "../../lib/labels";
 import { Button } from "../buttons/button";
 import { TextField, type TextFieldProps } from "./field";
 
@@ -54,6 +54,11 @@ export function LabelsField({ label, hint, of = "vms", required = false, value, 
   const draft = value.at(-1) === typed ? typed : "";
   const chosen = draft ? value.slice(0, -1) : value;
   const known = useKnownLabels(of, draft);
+  const [replaced, setReplaced] = useState("");
+  const pending = draft.includes("=") ? replacements(chosen, [draft]) : "";
+  const problem = pending && `A key has one value. Press Enter, and ${pending}`;
+  const box = useRef<HTMLInputElement>(null);
+  useLayoutEffect(() => box.current?.setCustomValidity(problem), [problem]);
   const set = (labels: readonly string[], rest: string) => {
     setTyped(rest);
     onValue(rest ? [...labels, rest] : [...labels]);
@@ -62,16 +67,19 @@ export function LabelsField({ label, hint, of = "vms", required = false, value, 
     const entered = words(input.value);
     const rest = isComplete || /[\s,]$/.test(input.value) ? "" : (entered.pop() ?? "");
     input.value = rest;
+    if (entered.length > 0) setReplaced(replacements(chosen, entered));
     set(withLabels(chosen, entered), rest);
   };
   const remove = (index: number) => {
     set(chosen.toSpliced(index, 1), draft);
-    document.getElementById(id)?.focus();
+    setReplaced("");
+    box.current?.focus();
   };
   return (
     <div class="field">
       <label for={id}>{label}</label>
       <input
+        ref={box}
         id={id}
         list={`${id}-options`}
         placeholder={chosen.length > 0 ? "Add another label" : "Choose, or type key=value"}
@@ -100,6 +108,11 @@ export function LabelsField({ label, hint, of = "vms", required = false, value, 
             </li>
           ))}
         </ul>
+      )}
+      {(problem || replaced) && (
+        <div class="small text-warn wrap" role="status">
+          {problem || `A key has one value: ${replaced}`}
+        </div>
       )}
       <datalist id={`${id}-options`}>
         {known

@@ -1,7 +1,7 @@
 import { useEffect } from "preact/hooks";
 
 import { useLive } from "../../api/live";
-import { seesCluster } from "../../api/session";
+import { forbidden, seesCluster } from "../../api/session";
 import { choices, pools } from "../../api/sources";
 import type { Pool } from "../../api/types";
 import { bytes } from "../../lib/format";
@@ -22,6 +22,11 @@ export function PoolField(props: PoolFieldProps) {
   const all = useLive(seesCluster() ? pools : null).value ?? [];
   if (!seesCluster()) return <TeamPoolField {...props} />;
   return <Choice label="Pool" {...props} options={[["", "automatic"], ...all.map(poolOption)]} />;
+}
+
+/** The pool of a copy or a move. Only operators of the whole cluster may name one; for teams the cluster chooses. */
+export function TargetPoolField(props: PoolFieldProps) {
+  return forbidden("operator") ? null : <PoolField {...props} />;
 }
 
 function TeamPoolField({ value, onValue }: PoolFieldProps) {

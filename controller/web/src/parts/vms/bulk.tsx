@@ -2,9 +2,9 @@
 
 import "./bulk.css";
 
-import { useMemo, useState } from "preact/hooks";
+import { useLayoutEffect, useMemo, useRef, useState } from "preact/hooks";
 
-import { errorOf } from "../../api/errors";
+import { ApiError, errorOf } from "../../api/errors";
 import type { Vm } from "../../api/types";
 import type { VmAction } from "../../api/vm-actions";
 import { forEach, type Result } from "../../lib/each";
@@ -13,6 +13,7 @@ import { Button } from "../buttons/button";
 import { Dialog } from "../dialogs/dialog";
 import { Because, Notice } from "../feedback/notice";
 import { Status } from "../feedback/status";
+import { sayError } from "../feedback/toasts";
 import { MAY_HAVE_HAPPENED, useSubmission } from "../dialogs/submission";
 
 /** Concurrent requests: enough for thousands of VMs per minute, with little load on the cluster. */
@@ -32,6 +33,19 @@ function isUnanswered(error: unknown): boolean {
   return error !== null && ["cancelled", "unreachable"].includes(errorOf(error).code);
 }
 
+/** Counts the results by their kind. `skipped` is the number of VMs that got no request. */
+function summaryOf(results: readonly Result<Vm>[], skipped: number): string {
+  const failed = results.filter(({ error }) => error !== null);
+  const unanswered = failed.filter(({ error }) => isUnanswered(error)).length;
+  const parts = [
+    `${count(results.length - failed.length)} accepted`,
+    `${count(failed.length - unanswered)} refused`,
+  ];
+  if (unanswered > 0) parts.push(`${count(unanswered)} unanswered`);
+  if (skipped > 0) parts.push(`${count(skipped)} skipped`);
+  return parts.join(", ");
+}
+
 export function BulkDialog({ action, vms: selected, onClose }: BulkProps) {
   const [confirmed, setConfirmed] = useState<readonly Vm[] | null>(null);
   const [results, setResults] = useState<Result<Vm>[]>([]);
@@ -40,7 +54,10 @@ export function BulkDialog({ action, vms: selected, onClose }: BulkProps) {
   const vms = confirmed ?? selected;
   const title = `${action.verb} ${vms.length === 1 ? (vms[0]?.name ?? "") : counted(vms.length, "VM")}`;
   const { run: submit, cancel, close } = useSubmission(title, onClose);
+  const isGone = useRef(false);
+  useLayoutEffect(() => () => void (isGone.current = true), []);
   const run = async () => {
+    const all: Result<Vm>[] = [];
     setConfirmed(vms);
     setRunning(true);
     await submit((signal) =>
@@ -48,11 +65,17 @@ export function BulkDialog({ action, vms: selected, onClose }: BulkProps) {
         vms,
         PARALLEL,
         async (vm) => outcomes.set(vm, await action.run(vm)),
-        (result) => setResults((all) => [...all, result]),
+        (result) => {
+          all.push(result);
+          setResults([...all]);
+        },
         signal,
       ),
     );
     setRunning(false);
+    // The browser's Back button closes the dialog with its results.
+    if (isGone.current)
+      sayError(new ApiError(`${title}: ${summaryOf(all, vms.length - all.length)}`, "cancelled"));
   };
   if (confirmed === null) {
     const others = vms.length - NAMED_MAX;
@@ -80,15 +103,12 @@ export function BulkDialog({ action, vms: selected, onClose }: BulkProps) {
     );
   }
   const failed = results.filter(({ error }) => error !== null);
-  const unanswered = failed.filter(({ error }) => isUnanswered(error)).length;
   const succeeded = results.filter(({ error }) => error === null);
   return (
     <Dialog title={title} onClose={close} busy={isRunning}>
       <p role="status">
         {isRunning ? `${count(results.length)} of ${count(vms.length)} requested. ` : ""}
-        {count(succeeded.length)} accepted, {count(failed.length - unanswered)} refused
-        {unanswered > 0 && `, ${count(unanswered)} unanswered`}
-        {!isRunning && results.length < vms.length && `, ${count(vms.length - results.length)} skipped`}
+        {summaryOf(results, isRunning ? 0 : vms.length - results.length)}
       </p>
       <ul class="results">
         {[...failed, ...succeeded].slice(0, LINES_MAX).map(({ item, error }) => (

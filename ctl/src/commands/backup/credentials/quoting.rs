@@ -14,6 +14,8 @@ const COMMAND: &str =
 const VARIABLE: &str =
     "uses a variable, and variables are not expanded; write the value itself, in single quotes";
 const AMBIGUOUS: &str = r"has ambiguous quoting; write it in single quotes, with '\'' for an apostrophe";
+const HASH: &str =
+    "has a # after a space; write the value in single quotes, or put a space after the # of a comment";
 
 /// The text after the word `export`.
 pub fn exported(text: &str) -> Option<&str> {
@@ -30,10 +32,10 @@ pub fn assignments(line: &str, is_script: bool) -> Vec<(&str, Value)> {
     let line = exported(line).unwrap_or(line);
     match variable(line).filter(|(name, _)| is_exported || is_upper_case(name)) {
         Some((_, text)) if is_script && !text.starts_with([' ', '\t']) => shell_line(line),
-        Some((name, text)) => vec![(name, environment_value(text.trim()))],
+        Some((name, text)) => vec![(name, environment_value(name, text.trim()))],
         None => Vec::from_iter(
             line.split_once(['=', ':'])
-                .map(|(name, text)| (name, setting(text.trim()))),
+                .map(|(name, text)| (name, setting(name, text.trim()))),
         ),
     }
 }
@@ -61,6 +63,10 @@ fn shell_line(mut line: &str) -> Vec<(&str, Value)> {
         };
         let next = rest.trim_start_matches([';', '&', ' ', '\t']);
         line = exported(next).unwrap_or(next);
+        if !text.starts_with(['\'', '"']) && rest.starts_with('#') && !is_comment(name, rest) {
+            found.push((name, Err(HASH)));
+            break;
+        }
         // Other words after an unquoted value were probably meant as a part of it.
         let is_complete = text.starts_with(['\'', '"'])
             || matches!(line, "" | "\\")
@@ -99,9 +105,9 @@ fn word(text: &str, is_script: bool) -> Result<(String, &str), &'static str> {
     }
 }
 
-fn environment_value(text: &str) -> Value {
+fn environment_value(name: &str, text: &str) -> Value {
     let inside = in_quotes(text).map(|(inside, _)| inside);
-    let bare = inside.unwrap_or_else(|| without_comment(text));
+    let bare = inside.map_or_else(|| without_comment(name, text), Ok)?;
     if !text.starts_with('\'') && bare.strip_prefix('$').is_some_and(is_upper_case) {
         return Err(VARIABLE);
     }
@@ -114,9 +120,9 @@ fn environment_value(text: &str) -> Value {
     }
 }
 
-fn setting(text: &str) -> Value {
+fn setting(name: &str, text: &str) -> Value {
     let Some((inside, rest)) = in_quotes(text) else {
-        return literal(without_comment(text));
+        return literal(without_comment(name, text)?);
     };
     if rest.starts_with("\\'") {
         word(text, false).map(|(value, _)| value)
@@ -136,9 +142,17 @@ fn in_quotes(text: &str) -> Option<(&str, &str)> {
         .find_map(|quote| text.strip_prefix(quote)?.split_once(quote))
 }
 
-fn without_comment(text: &str) -> &str {
-    let start = [" #", "\t#"].iter().filter_map(|mark| text.find(mark)).min();
-    text[..start.unwrap_or(text.len())].trim_end()
+/// Whether the `#` at the start of `text` clearly begins a comment. Only a password can have a space, as in `pa #ss`.
+fn is_comment(name: &str, text: &str) -> bool {
+    !name.to_ascii_lowercase().contains("pass") || text.trim_start_matches('#').starts_with([' ', '\t'])
+}
+
+fn without_comment<'a>(name: &str, text: &'a str) -> Result<&'a str, &'static str> {
+    match [" #", "\t#"].iter().filter_map(|mark| text.find(mark)).min() {
+        Some(start) if is_comment(name, &text[start + 1..]) => Ok(text[..start].trim_end()),
+        Some(_) => Err(HASH),
+        None => Ok(text.trim_end()),
+    }
 }
 
 /// The text itself, unless all of it is a placeholder.

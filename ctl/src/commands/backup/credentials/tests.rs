@@ -47,6 +47,8 @@ fn the_usual_forms_are_read() {
         "export AWS_ACCESS_KEY_ID = ID\nexport AWS_SECRET_ACCESS_KEY= s/+=:#",
         "AWS_ACCESS_KEY_ID=ID; export AWS_ACCESS_KEY_ID\nAWS_SECRET_ACCESS_KEY=s/+=:#; export AWS_SECRET_ACCESS_KEY",
         "user: ID\npassword: s/+=:#\n",
+        "user = ID #ours\npassword = s/+=:# # ours",
+        "export AWS_ACCESS_KEY_ID=ID #ours\nexport AWS_SECRET_ACCESS_KEY=s/+=:# #ours",
         "kind: Secret\nstringData:\n  AWS_ACCESS_KEY_ID: ID\n  AWS_SECRET_ACCESS_KEY: s/+=:#\n",
         "AWSAccessKeyId=ID\r\nAWSSecretKey=s/+=:#",
         "Access key ID,Secret access key\r\nID,s/+=:#\r\n",
@@ -136,6 +138,9 @@ fn an_error_names_the_cause_but_no_value() {
         ("export AWS_ACCESS_KEY_ID=hush hush", "ambiguous"),
         (r"AWS_ACCESS_KEY_ID=hush\$", "ambiguous"),
         ("user: 'hush''s'", "ambiguous"),
+        ("user=a\npassword = hush #hush", "single quotes"),
+        ("user=a\nPASSWORD=hush #", "single quotes"),
+        ("export USER=a\nexport PASSWORD=hush #hush", "single quotes"),
         ("data:\n  AWS_ACCESS_KEY_ID: hush\nkind: Secret", "base64"),
         (
             "Access key ID,Secret access key\na,hush\nb,hush",

@@ -17,6 +17,8 @@ use crate::output::Detailed;
 /// The pool of volumes for which none is named.
 pub const DEFAULT_POOL: &str = "default";
 
+/// Maximum number of files that a refusal names.
+const FILES_SHOWN_MAX: usize = 16;
 /// Longest name of a VM or a volume.
 const NAME_BYTES_MAX: usize = 63;
 /// Endings by which hosts know that an image must have the signature of this format.
@@ -255,9 +257,14 @@ impl Plan {
 
 /// The error for the losses that are not in `accepted`, if there are any.
 fn refusal(vm: &Definition, accepted: &[Loss]) -> Option<String> {
+    let shown = vm.detached_disks.len().min(FILES_SHOWN_MAX);
+    let more = match vm.detached_disks.len() - shown {
+        0 => String::new(),
+        count => format!(" and {count} more"),
+    };
     let disks = format!(
-        "no disk of the VM uses the files {}: to get volumes of them, unpack them and use `ctl image import`",
-        vm.detached_disks.join(", ")
+        "no disk of the VM uses the files {}{more}: to get volumes of them, unpack them and use `ctl image import`",
+        vm.detached_disks[..shown].join(", ")
     );
     let losses = [
         (

@@ -9,7 +9,6 @@ import { at } from "../../../lib/path";
 import { DrainWaits, RestartingVms } from "../../../parts/cluster/drain-notes";
 import { Because } from "../../../parts/feedback/notice";
 import { Status } from "../../../parts/feedback/status";
-import { WithCommands } from "../../../parts/text/commands";
 import { Name, unbroken } from "../../../parts/text/unbroken";
 
 /** `hosts` have the drains. A run that has ended gets none, because later drains are not its own. */
@@ -51,7 +50,7 @@ function Rows({ run, entry, host }: { run: MaintenanceRun; entry: MaintenanceHos
           {!isUnfinished(run) && <div class="small muted">{rebooted ? "rebooted" : "not rebooted"}</div>}
         </td>
         <td class="wrap">
-          <WithCommands text={entry.summary} /> {reason && <code class="muted">{reason.code}</code>}
+          {unbroken(entry.summary)} {reason && <code class="muted">{reason.code}</code>}
           {failure && waits_for && (
             <p>
               <Because reason={waits_for} />
@@ -89,7 +88,7 @@ function DrainObstacles({ host }: { host: Host }) {
         (obstacle) =>
           obstacle && (
             <p key={obstacle.code} class="text-warn">
-              <WithCommands text={obstacle.message} />
+              {unbroken(obstacle.message)}
             </p>
           ),
       )}

@@ -5,7 +5,6 @@ import { callerName, capitalized } from "../../../lib/words";
 import { Because, Notice } from "../../../parts/feedback/notice";
 import { Status } from "../../../parts/feedback/status";
 import { Facts } from "../../../parts/layout/panel";
-import { WithCommands } from "../../../parts/text/commands";
 import { Ago } from "../../../parts/text/time";
 import { unbroken } from "../../../parts/text/unbroken";
 
@@ -30,12 +29,12 @@ export function RunSummary({ run }: { run: MaintenanceRun }) {
       <Facts
         facts={[
           ["State", <Status tone={RUN_TONES[state]}>{state}</Status>],
-          ["Remedy", remedy && <WithCommands text={capitalized(remedy)} />],
+          ["Remedy", remedy && capitalized(remedy)],
           ["Started", started],
           ["Ended", ended_ms !== null && <Ago ms={ended_ms} />],
           ["End of window", window_end_ms !== null && <Ago ms={window_end_ms} />],
           ["Options", optionsText(run.options)],
-          ["Command", run.exec && <WithCommands text="`ctl maintenance run --exec` maintains each host" />],
+          ["Command", run.exec && "`ctl maintenance run --exec` maintains each host"],
           [
             "Not patched",
             unpatched_controllers.length > 0 &&
