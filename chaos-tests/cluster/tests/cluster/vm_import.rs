@@ -160,5 +160,5 @@ fn a_failed_or_interrupted_import_leaves_nothing() {
     fails("shop/shop.ovf --dry-run", "[digest_mismatch]");
     fails("shop/shop.ovf", "[digest_mismatch]");
     shell(&cluster, "rm shop/shop.mf");
-    fails("shop/shop.ovf", "volume web-shop-disk3 was not imported");
+    fails("shop/shop.ovf", "the file is truncated");
 }
