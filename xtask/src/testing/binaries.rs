@@ -55,7 +55,7 @@ impl Test {
 
     /// The job that runs it on this machine.
     pub fn job(&self, entry: Entry) -> Job<'_> {
-        Job::new(&self.id, entry.load, move |slot| {
+        let mut job = Job::new(&self.id, entry.load, move |slot| {
             let mut command = self.command();
             if !entry.has_own_tmpdir {
                 return judge(slot, &command, entry.timeout);
@@ -64,7 +64,9 @@ impl Test {
                 Ok(scratch) => judge(slot, command.env("TMPDIR", scratch.path()), entry.timeout),
                 Err(why) => TestResult::Failed(why),
             }
-        })
+        });
+        job.lock = entry.lock;
+        job
     }
 }
 

@@ -56,6 +56,8 @@ pub struct Entry {
     /// Whether each test gets a `TMPDIR` that is removed afterwards. Clusters share the temporary folder instead, where they
     /// find the remains of earlier ones.
     pub has_own_tmpdir: bool,
+    /// Tests with the same lock do not run at the same time.
+    pub lock: Option<&'static str>,
 }
 
 impl Entry {
@@ -65,11 +67,17 @@ impl Entry {
             load,
             timeout: minutes(6),
             has_own_tmpdir: matches!(load, Load::Light),
+            lock: None,
         }
     }
 
     const fn with_own_tmpdir(mut self) -> Self {
         self.has_own_tmpdir = true;
+        self
+    }
+
+    const fn locking(mut self, lock: &'static str) -> Self {
+        self.lock = Some(lock);
         self
     }
 
@@ -173,7 +181,7 @@ pub const SUITES: &[Suite] = &[
             light("drover-controller"),
             light("drover-ctl"),
             // Another development cluster could take the ports of one that is down.
-            alone("drover-ctl::ctl dev::").with_own_tmpdir(),
+            light("drover-ctl::ctl dev::").locking("ports"),
             light("drover-emulated-host"),
             light("drover-failpoints"),
             light("drover-http"),
