@@ -2,7 +2,7 @@
 //!
 //! ```text
 //! .NAME.HOST.import   while it arrives; synced, and checked against size and digest
-//! NAME                renamed once it is complete
+//! NAME                renamed once it is complete, and has passed its checks
 //! ```
 //!
 //! Hosts may share the folder, so the temporary name contains the host name. An agent removes its leftovers at startup.
@@ -11,12 +11,15 @@ use std::fs::{self, File, OpenOptions, Permissions};
 use std::io::{self, ErrorKind};
 use std::os::unix::fs::{OpenOptionsExt, PermissionsExt};
 use std::path::{Path, PathBuf};
+use std::time::{Duration, Instant};
 
 use drover_proto::v1::ImportImageRequest;
 use drover_proto::{ApiError, Code};
 use tokio::sync::mpsc;
 
+use super::convert::confined::Confinement;
 use super::digests::{self, Digests, Stamp};
+use super::disk::Opener;
 use super::folder::is_image_name;
 use super::kind::{detect, no_image};
 use crate::host::copy::GuardedWriter;
@@ -26,6 +29,8 @@ use crate::util::files::unless_missing;
 const SYNC_BYTES: u64 = 64 << 20;
 /// Maximum number of attempts to read an existing file that keeps changing.
 const READINGS_MAX: usize = 16;
+/// Time limit for checking a replacement. The controller waits 10 minutes for the result of an import.
+const CHECK_TIMEOUT: Duration = Duration::from_secs(480);
 
 /// A file being received; removed when dropped.
 struct Incoming {
@@ -70,17 +75,21 @@ pub fn remove_leftovers(dir: &Path, host: &str) -> io::Result<()> {
 }
 
 /// Stores the image `first.name` from the `pieces`, of which the last is `finished` and has size and digest; blocks on
-/// storage. Returns whether the same file existed already.
+/// storage. Returns whether the same file existed already. `is_awaited` returns false once the caller has gone.
 ///
 /// # Errors
-/// `image_unusable`: another file has the name, the size or digest does not match, or the image is truncated.
-/// `cancelled`: the pieces ended early. `internal`: the folder cannot be written to.
+/// `image_unusable`: another file has the name, the size or digest does not match, or the image is truncated or an
+/// unreadable replacement.
+/// `cancelled`: the pieces ended early, or the caller has gone during a check.
+/// `internal`: the folder cannot be written to.
 pub fn store(
     dir: &Path,
     host: &str,
     digests: &Digests,
+    confinement: Confinement,
     first: &ImportImageRequest,
     mut pieces: mpsc::Receiver<ImportImageRequest>,
+    is_awaited: &dyn Fn() -> bool,
 ) -> Result<bool, ApiError> {
     let name = checked_name(&first.name)?;
     let path = dir.join(name);
@@ -123,14 +132,54 @@ pub fn store(
         );
         return Err(unusable(message).field("replace"));
     }
+    // Other images that need a conversion are checked after the import, because that can take long.
+    let disk_bytes = (existing.is_some() && kind.conversion.is_some())
+        .then(|| measure_replacement(&incoming.path, name, dir, confinement, is_awaited))
+        .transpose()?;
     incoming.file.sync_all().map_err(failed)?;
     fs::rename(&incoming.path, &path).map_err(failed)?;
     incoming.has_final_name = true;
     File::open(dir).and_then(|dir| dir.sync_all()).map_err(failed)?;
     // Read the metadata again, because the rename has changed the file's timestamps.
-    let stamp = incoming.file.metadata().map_err(failed)?;
-    digests.update(vec![(name.to_owned(), Stamp::of(&stamp), blake3)], |_| true);
+    let stamp = Stamp::of(&incoming.file.metadata().map_err(failed)?);
+    digests.update(vec![(name.to_owned(), stamp, blake3)], |_| true);
+    if let Some(bytes) = disk_bytes {
+        digests.set_disk_bytes(name, stamp, bytes);
+    }
     Ok(false)
+}
+
+/// Reads the image at `path` through its converter, and returns the size of its disk. `dir` holds the unpacked content meanwhile.
+fn measure_replacement(
+    path: &Path,
+    name: &str,
+    dir: &Path,
+    confinement: Confinement,
+    is_awaited: &dyn Fn() -> bool,
+) -> Result<u64, ApiError> {
+    let deadline = Instant::now() + CHECK_TIMEOUT;
+    let opener = Opener {
+        confinement,
+        scratch: &[dir],
+        may_continue: &|| is_awaited() && Instant::now() < deadline,
+    };
+    let measured = File::open(path).and_then(|file| opener.open(file, name)?.bytes());
+    if !is_awaited() {
+        return Err(ApiError::new(
+            Code::Cancelled,
+            "the import ended before the image was checked",
+        ));
+    }
+    measured.map_err(|error| {
+        let why = match error.kind() {
+            ErrorKind::Interrupted => format!(
+                "the check of the new file takes more than {} s; choose another name, or delete the image first",
+                CHECK_TIMEOUT.as_secs()
+            ),
+            _ => format!("the new file cannot be used: {error}"),
+        };
+        unusable(format!("image {name} was not replaced, because {why}"))
+    })
 }
 
 /// Creates the image `name` with data from `fill`, unless it exists when `fill` returns; blocks on storage. Concurrent
@@ -284,6 +333,16 @@ mod tests {
     }
 
     fn put(dir: &Path, name: &str, replace: bool, pieces: Vec<ImportImageRequest>) -> Result<bool, Code> {
+        put_while(dir, name, replace, pieces, &|| true)
+    }
+
+    fn put_while(
+        dir: &Path,
+        name: &str,
+        replace: bool,
+        pieces: Vec<ImportImageRequest>,
+        is_awaited: &dyn Fn() -> bool,
+    ) -> Result<bool, Code> {
         let first = ImportImageRequest {
             name: name.to_owned(),
             replace,
@@ -295,7 +354,17 @@ mod tests {
         }
         drop(sender);
         let data = tempfile::tempdir().unwrap();
-        store(dir, "host1", &Digests::load(data.path()), &first, receiver).map_err(|fault| fault.code)
+        let confinement = crate::images::convert::confined::tests::confinement();
+        store(
+            dir,
+            "host1",
+            &Digests::load(data.path()),
+            confinement,
+            &first,
+            receiver,
+            is_awaited,
+        )
+        .map_err(|fault| fault.code)
     }
 
     fn names(dir: &Path) -> Vec<String> {
@@ -390,12 +459,12 @@ mod tests {
 
     #[test]
     fn a_truncated_disk_is_refused_and_replaces_no_image() {
-        let Some(source) = crate::images::disk::tests::folder("qemu-img convert -O qcow2 disk.raw a.qcow2")
-        else {
+        let script = "qemu-img convert -O qcow2 disk.raw a.qcow2; qemu-img convert -O vdi disk.raw a.vdi; gzip -1 -k disk.raw";
+        let Some(source) = crate::images::disk::tests::folder(script) else {
             return;
         };
         let dir = tempfile::tempdir().unwrap();
-        for name in ["disk.raw", "a.qcow2"] {
+        for name in ["disk.raw", "a.qcow2", "a.vdi", "disk.raw.gz"] {
             let whole = fs::read(source.path().join(name)).unwrap();
             let upload = |content: &[u8]| put(dir.path(), name, true, vec![piece(content), last(content)]);
             assert_eq!(upload(&whole), Ok(false), "{name}");
@@ -406,6 +475,25 @@ mod tests {
             );
             assert!(fs::read(dir.path().join(name)).unwrap() == whole, "{name}");
         }
+        assert_eq!(names(dir.path()).len(), 4, "no temporary file is left");
+    }
+
+    #[test]
+    fn an_intact_disk_that_needs_a_conversion_replaces_an_image_unless_cancelled() {
+        let Some(source) = crate::images::disk::tests::folder("gzip -1 -k disk.raw") else {
+            return;
+        };
+        let (dir, name) = (tempfile::tempdir().unwrap(), "disk.raw.gz");
+        let new = fs::read(source.path().join(name)).unwrap();
+        fs::write(dir.path().join(name), "old").unwrap();
+        let cancelled = put_while(dir.path(), name, true, vec![piece(&new), last(&new)], &|| false);
+        assert_eq!(cancelled, Err(Code::Cancelled));
+        assert_eq!(fs::read(dir.path().join(name)).unwrap(), b"old");
+        assert_eq!(
+            put(dir.path(), name, true, vec![piece(&new), last(&new)]),
+            Ok(false)
+        );
+        assert!(fs::read(dir.path().join(name)).unwrap() == new);
     }
 
     #[test]

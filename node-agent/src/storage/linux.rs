@@ -626,8 +626,23 @@ impl Storage for LinuxStorage {
         pieces: mpsc::Receiver<ImportImageRequest>,
     ) -> Result<bool, ApiError> {
         remove_leftovers(self.config.clone(), self.images_cleaned.clone()).await;
-        let (config, digests) = (self.config.clone(), self.digests.clone());
-        blocking(move || writer::store(&config.images_dir, &config.name, &digests, &first, pieces)).await
+        let (config, digests, confinement) = (self.config.clone(), self.digests.clone(), self.confinement);
+        // The thread outlives this future, and must not replace an image after a cancel.
+        let caller = Arc::new(());
+        let watched = Arc::downgrade(&caller);
+        blocking(move || {
+            let is_awaited = || watched.strong_count() > 0;
+            writer::store(
+                &config.images_dir,
+                &config.name,
+                &digests,
+                confinement,
+                &first,
+                pieces,
+                &is_awaited,
+            )
+        })
+        .await
     }
 
     async fn remove_image(&self, name: &str) -> Result<bool, ApiError> {
