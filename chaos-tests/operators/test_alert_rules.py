@@ -280,6 +280,19 @@ def a_dead_host_keeps_its_alert_during_an_upgrade() -> Case:
     return case
 
 
+def each_ceph_check_alerts_and_an_upgrade_ends_no_alert() -> Case:
+    case = two_clusters(step=20)
+    subjects = ["ceph/f", "ceph/f/PG_DAMAGED", "ceph/f/writes_blocked"]
+    for subject, start, end in zip(subjects, (0, 100, 200), (100, 400, 300), strict=True):
+        case.lists("prod/c1", "ceph_error", subject, start, end)
+    shared, damaged, blocked = (problem_alert("ceph_error", "prod", subject) for subject in subjects)
+    case.expect([80, 100, 120], shared)
+    case.expect([180, 320], shared, damaged)
+    case.expect([280], shared, damaged, blocked)
+    case.expect([420])
+    return case
+
+
 def a_drained_host_does_not_hide_a_dead_one() -> Case:
     case = two_clusters()
     case.lists("prod/c1", "host_down", "host/drained", planned="true")
@@ -341,6 +354,22 @@ def a_re_election_or_a_failed_scrape_ends_no_alert() -> Case:
     case.lists("lab/l1", "host_down", "host/a", 0, 30)
     case.lists("lab/l1", "host_down", "host/a", 60)
     case.expect(range(15, 70, 5), *(problem_alert("host_down", name, "host/a") for name in ("prod", "lab")))
+    return case
+
+
+def a_problem_that_turns_into_another_keeps_its_alert() -> Case:
+    """The VM of `prod` runs again after 150 s, and that of `lab` is silenced after 120 s."""
+    case = two_clusters()
+    for target, end in (("prod/c1", 150), ("lab/l1", 120)):
+        case.lists(target, "vm_unknown", "vm/a", 0, 90)
+        case.lists(target, "vm_waits", "vm/a", 90, end, severity="critical")
+    case.lists("lab/l1", "vm_waits", "vm/a", 120, severity="critical", silenced="true")
+    lost = [problem_alert("vm_unknown", name, "vm/a") for name in ("prod", "lab")]
+    waiting = [problem_alert("vm_waits", name, "vm/a", "critical") for name in ("prod", "lab")]
+    case.expect(range(85, 105, 5), *lost)
+    case.expect([105, 115], *lost, *waiting)
+    case.expect([120, 145], lost[0], waiting[0])
+    case.expect([150])
     return case
 
 
@@ -484,11 +513,13 @@ CASES = {
     for make in (
         older_leaders_raise_the_same_alerts,
         a_dead_host_keeps_its_alert_during_an_upgrade,
+        each_ceph_check_alerts_and_an_upgrade_ends_no_alert,
         a_drained_host_does_not_hide_a_dead_one,
         the_delay_begins_when_the_maintenance_ends,
         severities_and_silences_take_effect_at_once,
         an_election_keeps_delays_and_prolongs_no_short_problem,
         a_re_election_or_a_failed_scrape_ends_no_alert,
+        a_problem_that_turns_into_another_keeps_its_alert,
         clusters_without_a_leader_alert_beside_a_healthy_one,
         a_prometheus_without_targets_alerts,
         a_cluster_that_was_shut_down_only_warns,

@@ -139,14 +139,14 @@ def unusable_bmcs(cluster: Cluster) -> list[str]:
     return [line.split()[-1] for line in pages.splitlines() if line.startswith("drover_unusable_bmcs")]
 
 
-def test_a_changed_password_is_reported_and_not_tried_again(cluster: Cluster, tmp_path: Path) -> None:
+def test_a_changed_password_is_reported_after_one_retry(cluster: Cluster, tmp_path: Path) -> None:
     bmc = Bmc(Machine(), tmp_path)
     with (
         attached(cluster, "host1", bmc) as machine,
         attached(cluster, "host2", Bmc(Machine(), tmp_path)) as other,
     ):
         machine.password = "hobbes"
-        # A new leader checks all BMCs at once.
+        # A new leader checks all BMCs at once, and retries a refused login after 65 s.
         cluster.call("POST", "/cluster/step-down")
         until("the event", lambda: "host.bmc_unusable" in events(cluster, "host1"))
         assert "rejected the user" in cluster.call("GET", "/hosts/host1")["bmc_check_problem"]["message"]

@@ -25,6 +25,7 @@ mod request_limits;
 mod rest;
 pub mod server;
 pub mod services;
+mod status;
 pub mod threads;
 mod trusted_proxies;
 pub mod witness_process;

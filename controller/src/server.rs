@@ -97,7 +97,7 @@ impl Controller {
             folder,
             store: Arc::new(store),
             credentials: credentials.clone(),
-            bmcs: Arc::new(RedfishBmcs),
+            bmcs: Arc::new(RedfishBmcs::default()),
         };
         let services = Services::start(config, resources, witness_addrs).await?;
         let api_port = match Port::open(config, &services.api, &services.limits, &services.http).await {

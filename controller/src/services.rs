@@ -2,7 +2,7 @@
 //! [`crate::server`] gives it RocksDB and TCP; the simulator substitutes a simulated disk and network.
 
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use axum::extract::{Request, State};
 use axum::http::HeaderValue;
@@ -15,6 +15,7 @@ use drover_storage::{LogStore, StorageError};
 use drover_witness::WitnessService;
 use futures_util::future::{BoxFuture, FutureExt, join, join4};
 use parking_lot::Mutex;
+use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tonic::service::Routes;
 
@@ -26,6 +27,7 @@ use crate::consensus::{Consensus, Member, Peer, is_transient, name_formation};
 use crate::data_folder::DataFolder;
 use crate::leader::memory::LeaderMemory;
 use crate::metrics::HttpMetrics;
+use crate::problems::ProblemList;
 use crate::request_limits::{self, RequestLimits};
 use crate::threads::{Threads, on_users_threads};
 use crate::{bmc, certificate, metrics, notify, reconcile, request_id};
@@ -138,14 +140,7 @@ impl Services {
             run_problem_task(consensus.clone(), memory.clone()),
             &Threads::Planning.handle(),
         );
-        tasks.spawn(bmc::check_regularly(consensus.clone(), bmcs.clone()));
-        let heard = memory.clone();
-        let hears = move |host: &str, within| heard.leases.is_responsive(host, within, Instant::now());
-        tasks.spawn(bmc::switch_off_lost_hosts(
-            consensus.clone(),
-            bmcs,
-            Arc::new(hears),
-        ));
+        tasks.spawn(bmc::run(consensus.clone(), bmcs, memory.clone()));
         Ok(Self {
             limits: RequestLimits::new(&config.cluster_id, consensus.clone()),
             consensus,
@@ -200,6 +195,11 @@ impl Services {
     /// The replicated log of this controller.
     pub fn consensus(&self) -> &Consensus {
         &self.consensus
+    }
+
+    /// The list of problems; `None` unless this controller leads.
+    pub fn problems(&self) -> watch::Receiver<Option<Arc<ProblemList>>> {
+        self.memory.problems.subscribe()
     }
 
     /// Waits until the controller must stop. `Ok` means that the caller should restart it, either after it was admitted

@@ -98,23 +98,64 @@ groups:
               and min_over_time(up[1m]) == 1
               and changes(drover_raft_term[1m]) == 0
           )
+      - record: subject:drover_problem:unmuted
+        expr: group without (planned, silenced) (subject:drover_problem:listed{planned!="true", silenced!="true"})
+      # The problems whose absence from the list is not their end: the list is incomplete, or the problem has turned into another.
+      - record: subject:drover_problem:held
+        expr: |
+          (
+            subject:drover_problem:start_seconds and on (cluster) cluster:drover_problem:incomplete
+            or subject:drover_problem:start_seconds{kind=~"vm_unknown|vm_failed|vm_waits|vm_unresponsive|disk_trouble"}
+              and on (cluster, subject) subject:drover_problem:unmuted{kind=~"vm_unknown|vm_failed|vm_waits|vm_unresponsive|disk_trouble"}
+            or subject:drover_problem:start_seconds{kind=~"host_down|host_unreachable"}
+              and on (cluster, subject) subject:drover_problem:unmuted{kind=~"host_down|host_unreachable"}
+            or subject:drover_problem:start_seconds{kind=~"link_lost|release_too_old|connection_table_nearly_full"}
+              and on (cluster, subject) subject:drover_problem:unmuted{kind=~"host_down|host_unreachable"}
+            or subject:drover_problem:start_seconds{kind=~"link_lost|release_too_old|connection_table_nearly_full"}
+              and on (cluster, subject) subject:drover_problem:unmuted{kind=~"controller_unreachable"}
+            or subject:drover_problem:start_seconds{kind=~"clock_skew|certificate_ends|controller_disk_nearly_full"}
+              and on (cluster, subject) subject:drover_problem:unmuted{kind=~"controller_unreachable"}
+            or subject:drover_problem:start_seconds{kind=~"restore_waits|restore_unconfirmed"}
+              and on (cluster, subject) subject:drover_problem:unmuted{kind=~"restore_waits|restore_unconfirmed"}
+            or subject:drover_problem:start_seconds{kind=~"no_witnesses|keeper_missing|witnesses_unreached"}
+              and on (cluster, subject) subject:drover_problem:unmuted{kind=~"no_witnesses|keeper_missing|witnesses_unreached"}
+            or subject:drover_problem:start_seconds{kind=~"failover_at_risk"}
+              and on (cluster, subject) subject:drover_problem:unmuted{kind=~"failover_impossible"}
+            or subject:drover_problem:start_seconds{kind=~"ceph_no_answer|ceph_error|ceph_degraded|ceph_near_full|ceph_warning"}
+              and on (cluster, subject) subject:drover_problem:unmuted{kind=~"ceph_no_answer|ceph_error"}
+            or subject:drover_problem:start_seconds{kind=~"backup_failed|backup_overdue"}
+              and on (cluster, subject) subject:drover_problem:unmuted{kind=~"backup_unscheduled"}
+            or subject:drover_problem:start_seconds{kind=~"backup_maintenance_failed"}
+              and on (cluster, subject) subject:drover_problem:unmuted{kind=~"backup_damaged"}
+            # Ceph's checks share the subject "ceph/FSID" until feature level 5, and some give way to a worse one.
+            or subject:drover_problem:start_seconds{subject=~"ceph/[^/]+"}
+              and on (cluster, kind) subject:drover_problem:unmuted{subject=~"ceph/.+/.+"}
+            or subject:drover_problem:start_seconds{subject=~"ceph/.+/.+"}
+              and on (cluster) subject:drover_problem:unmuted{kind="ceph_no_answer"}
+            or subject:drover_problem:start_seconds{kind="ceph_no_answer"}
+              and on (cluster) subject:drover_problem:unmuted{subject=~"ceph/.+/writes_blocked"}
+            or subject:drover_problem:start_seconds{subject=~"ceph/.+/(copies_missing|recovering|disks_unconfirmed|PG_AVAILABILITY|PG_DEGRADED)"}
+              and on (cluster) subject:drover_problem:unmuted{subject=~"ceph/.+/writes_blocked"}
+            or subject:drover_problem:start_seconds{subject=~"ceph/.+/(near_full|no_room_to_rebuild|(OSD|POOL)_(NEAR|BACKFILL)FULL)"}
+              and on (cluster) subject:drover_problem:unmuted{subject=~"ceph/.+/full"}
+            or subject:drover_problem:start_seconds{subject=~"ceph/.+/monitor_near_full"}
+              and on (cluster) subject:drover_problem:unmuted{subject=~"ceph/.+/MON_DISK_CRIT"}
+            or subject:drover_problem:start_seconds{subject=~"ceph/.+/(writes_blocked|copies_missing|recovering|near_full|no_room_to_rebuild)"}
+              and on (cluster) subject:drover_problem:unmuted{subject=~"ceph/.+/no_manager"}
+          ) unless on (cluster, kind, subject) subject:drover_problem:listed
       # When each problem was first seen, or was last planned. `for` would start again with each election or new severity.
       - record: subject:drover_problem:start_seconds
         expr: |
           subject:drover_problem:start_seconds and on (cluster, kind, subject) subject:drover_problem:listed{planned!="true"}
-            or subject:drover_problem:start_seconds
-              and on (cluster) cluster:drover_problem:incomplete
-              unless on (cluster, kind, subject) subject:drover_problem:listed
+            or subject:drover_problem:held
             or group without (severity, planned, silenced) (subject:drover_problem:listed) * time()
-      # The age of each problem that is neither planned nor silenced. While an incomplete list lacks a problem, its age stands
-      # still, so its alert neither begins nor ends.
+      # The age of each problem that is neither planned nor silenced. The age of a held problem stands still, so its alert neither
+      # begins nor ends.
       - record: subject:drover_problem:age_seconds
         expr: |
-          group without (planned, silenced) (subject:drover_problem:listed{planned!="true", silenced!="true"})
+          subject:drover_problem:unmuted
               * on (cluster, kind, subject) group_left () round(time() - subject:drover_problem:start_seconds)
-            or subject:drover_problem:age_seconds
-              and on (cluster) cluster:drover_problem:incomplete
-              unless on (cluster, kind, subject) subject:drover_problem:listed
+            or subject:drover_problem:age_seconds and on (cluster, kind, subject) subject:drover_problem:held
 
       # `up` comes from Prometheus' configuration, so it also names a cluster that Prometheus has never reached.
       - alert: DroverNoLeader

@@ -27,6 +27,7 @@ pub mod maintenance;
 mod migration_policy;
 pub mod nbd;
 mod network_options;
+pub mod notify;
 pub mod pool_mark;
 pub mod request_id;
 pub mod revocation;

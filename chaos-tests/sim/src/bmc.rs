@@ -1,10 +1,11 @@
 //! The BMCs of the hosts. They may act late and answer late, also after their caller has given up. Some report "off"
 //! for a running host until they get a command, like one that was restarted. One without power does not answer.
+//! All may refuse valid logins for a while.
 
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use drover_controller::bmc::{Bmc, BmcError, Bmcs, Power, Reset};
+use drover_controller::bmc::{Bmc, BmcError, Bmcs, CONNECT_TIMEOUT, Power, REQUEST_TIMEOUT, Reset};
 use drover_proto::v1::{BmcLogin, BmcSystem, HardwareId};
 use drover_proto::{ApiError, Code};
 use tokio::sync::oneshot;
@@ -16,9 +17,6 @@ use crate::kernel::{self, lock, random};
 use crate::server::Server;
 use crate::timeline::note;
 
-/// The time limit of the real client.
-const CALL_TIMEOUT: Duration = Duration::from_secs(5);
-
 /// How long a request or an answer takes at most without a fault, ms.
 pub const LATENCY_MS_USUAL: u64 = 500;
 
@@ -27,6 +25,20 @@ static LATENCY_MS: Mutex<u64> = Mutex::new(LATENCY_MS_USUAL);
 /// Sets how long a request or an answer takes at most, ms.
 pub fn set_latency_ms(most: u64) {
     *lock(&LATENCY_MS) = most;
+}
+
+static COMMAND_DELAY: Mutex<Duration> = Mutex::new(Duration::ZERO);
+
+/// Sets how much later than other requests a command arrives.
+pub fn set_command_delay(delay: Duration) {
+    *lock(&COMMAND_DELAY) = delay;
+}
+
+static REFUSES_UNTIL: Mutex<Duration> = Mutex::new(Duration::ZERO);
+
+/// Lets all BMCs refuse logins from now on.
+pub fn refuse_logins_for(time: Duration) {
+    *lock(&REFUSES_UNTIL) = kernel::now() + time;
 }
 
 /// A host, and the other machine to which its BMC's URL leads.
@@ -67,22 +79,30 @@ struct Client(Arc<Server>);
 impl Client {
     async fn call<T: Send + 'static>(
         &self,
+        delay: Duration,
         act: impl FnOnce(&Arc<Server>) -> T + Send + 'static,
     ) -> Result<T, BmcError> {
         let latency = || random::millis(1, *lock(&LATENCY_MS));
         let detour = lock(&DETOUR).clone().filter(|(host, _)| *host == self.0.name);
         let server = detour.map_or_else(|| self.0.clone(), |(_, other)| other);
         let (answer, answered) = oneshot::channel();
-        kernel::after(latency(), move || {
+        kernel::after(delay + latency(), move || {
             if !server.is_plugged_in() {
-                return kernel::after(CALL_TIMEOUT, move || drop(answer));
+                return kernel::after(CONNECT_TIMEOUT, move || drop(answer));
             }
-            let result = act(&server);
+            let result = match kernel::now() < *lock(&REFUSES_UNTIL) {
+                true => Err(BmcError::LoginRejected("the BMC refuses the login".to_owned())),
+                false => Ok(()),
+            };
+            let result = result.map(|()| act(&server));
             // Nobody needs the answer if the caller has given up.
             kernel::after(latency(), move || drop(answer.send(result)));
         });
-        let answer = timeout(CALL_TIMEOUT, answered).await.ok().and_then(Result::ok);
-        answer.ok_or_else(|| BmcError::Other("the BMC does not answer".to_owned()))
+        match timeout(REQUEST_TIMEOUT, answered).await {
+            Ok(Ok(result)) => result,
+            Ok(Err(_)) => Err(BmcError::Other("the BMC accepts no connection".to_owned())),
+            Err(_) => Err(BmcError::NoAnswer("the BMC does not answer".to_owned())),
+        }
     }
 }
 
@@ -96,11 +116,11 @@ fn reported_power(server: &Arc<Server>) -> Power {
 #[tonic::async_trait]
 impl Bmc for Client {
     async fn power(&self) -> Result<Power, BmcError> {
-        self.call(reported_power).await
+        self.call(Duration::ZERO, reported_power).await
     }
 
     async fn read(&self) -> Result<(Power, Option<BmcSystem>), BmcError> {
-        self.call(|server| {
+        self.call(Duration::ZERO, |server| {
             let system = BmcSystem {
                 path: "/redfish/v1/Systems/1".to_owned(),
                 hardware_id: Some(hardware_id(server.name)),
@@ -120,7 +140,8 @@ impl Bmc for Client {
     }
 
     async fn reset(&self, to: Reset) -> Result<(), BmcError> {
-        self.call(move |server| {
+        let delay = *lock(&COMMAND_DELAY);
+        self.call(delay, move |server| {
             if to == Reset::ForceOff && lock(&server.switched_off).is_some() && random::one_of([true, false])
             {
                 return Err(BmcError::Refused("it is off already".to_owned()));

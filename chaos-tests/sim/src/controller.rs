@@ -7,9 +7,10 @@ use std::time::Duration;
 use drover_controller::config::Config;
 use drover_controller::consensus::Consensus;
 use drover_controller::data_folder::DataFolder;
+use drover_controller::problems::ProblemList;
 use drover_controller::services::{Resources, Services};
 use drover_pki::Credentials;
-use tokio::sync::Notify;
+use tokio::sync::{Notify, watch};
 
 use crate::backups::leader::Workers;
 use crate::bmc::SimulatedBmcs;
@@ -49,6 +50,7 @@ struct Life {
     is_joining: bool,
     process: Option<(ProcessId, Arc<Notify>)>,
     consensus: Option<Consensus>,
+    problems: Option<watch::Receiver<Option<Arc<ProblemList>>>>,
 }
 
 /// Keeps a controller from starting until it is dropped.
@@ -104,6 +106,13 @@ impl Controller {
     /// Its log, while it runs.
     pub fn consensus(&self) -> Option<Consensus> {
         lock(&self.life).consensus.clone()
+    }
+
+    /// Its list of problems, while it runs and leads.
+    pub fn problems(&self) -> Option<Arc<ProblemList>> {
+        let life = lock(&self.life);
+        let published = life.problems.as_ref().filter(|_| life.consensus.is_some())?;
+        published.borrow().clone()
     }
 
     /// Its process, while it has one.
@@ -210,6 +219,7 @@ impl Controller {
             services.set_notify_transport(Arc::new(Receivers));
             services.set_witness_addrs(witness_process::addrs(self.machine, config.second_ip.is_some()));
             net::serve(PORT, services.routes());
+            lock(&self.life).problems = Some(services.problems());
             lock(&self.life).consensus = Some(services.consensus().clone());
             let ended = tokio::select! {
                 () = terminate.notified() => Some(Ok(())),

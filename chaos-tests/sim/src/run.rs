@@ -114,6 +114,7 @@ async fn direct() {
     if !shape::has_maintenance() {
         users::retire_host().await;
     }
+    checks::await_all_clear().await;
     if shape::ends_with_dead_host() {
         users::expect_dead_host_report().await;
     }

@@ -79,7 +79,10 @@ impl Totals {
             true => (SEEDS_FOR_CEPH_GOALS, checks::CEPH_GOALS.into()),
             false => (
                 SEEDS_FOR_ALL_COMMANDS,
-                checks::deadline_rules().chain(checks::BACKUP_GOALS).collect(),
+                checks::deadline_rules()
+                    .chain(checks::BACKUP_GOALS)
+                    .chain(checks::PROBLEM_GOALS)
+                    .collect(),
             ),
         };
         if self.seeds - self.maintenance_seeds >= seeds_min {

@@ -56,6 +56,17 @@ pub fn ends_with_dead_host() -> bool {
     SEED.load(Ordering::Relaxed) % 8 == 1 && !has_ceph()
 }
 
+/// One seed in four has dry runs.
+pub fn has_dry_runs() -> bool {
+    SEED.load(Ordering::Relaxed) % 4 == 2
+}
+
+/// In one seed in sixteen the team's user has a password, whose hashes take a tenth of a run. Seeds with a firewall always have
+/// that user.
+pub fn has_passwords() -> bool {
+    has_firewall() && SEED.load(Ordering::Relaxed) % 16 == 5
+}
+
 /// The position of this run among those with Ceph.
 pub fn ceph_run() -> Option<u64> {
     SEED.load(Ordering::Relaxed).checked_sub(CEPH_SEEDS)

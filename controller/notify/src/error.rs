@@ -32,6 +32,8 @@ pub struct SendError {
 pub enum Refusal {
     /// The message, because of its size or content.
     Message,
+    /// A mail, with a permanent code and without a known cause. That may be its content, or a daily quota.
+    Unexplained,
     /// Some recipients of a mail. The others have received it.
     SomeRecipients,
 }

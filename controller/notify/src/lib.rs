@@ -1,11 +1,13 @@
 //! Validates a notification target, and formats and sends one message to it, by mail or to a webhook.
 //!
-//! The caller decides what to send, and retries. Each call has a connection of its own and ends within [`SEND_TIMEOUT`].
+//! The caller decides what to send, and retries. Each call has a connection of its own and a time limit.
 
 mod error;
 mod formats;
 mod mail;
 mod notification;
+mod own_name;
+mod replies;
 mod smtp;
 mod target;
 #[cfg(test)]
@@ -27,14 +29,20 @@ pub use target::validate;
 use crate::mail::PartialDeliveries;
 use crate::target::Destination;
 
-/// Time limit of a call. Mail servers may delay their greeting by several seconds to deter spam.
-pub const SEND_TIMEOUT: Duration = Duration::from_secs(20);
+/// Time limit of a call, without a mail's confirmation. Mail servers may delay their greeting by several seconds to deter spam.
+const SEND_TIMEOUT: Duration = Duration::from_secs(20);
+/// Time limit of a mail with its confirmation (RFC 5321, 4.5.3.2.6). The server has the mail by then, so a retry duplicates it.
+const CONFIRMATION_TIMEOUT: Duration = Duration::from_secs(600);
+/// The same limit for a test, whose caller waits for at most a minute. Exchange may delay its confirmation by 30 s.
+pub const TEST_TIMEOUT: Duration = Duration::from_secs(45);
 
 /// Sends notifications and heartbeats.
 #[derive(Clone)]
 pub struct Sender {
     proxies: Proxies,
     partial_deliveries: Arc<PartialDeliveries>,
+    /// Finds the name for EHLO. It may block.
+    own_name: fn() -> Option<String>,
 }
 
 impl Sender {
@@ -43,6 +51,7 @@ impl Sender {
         Self {
             proxies,
             partial_deliveries: Arc::default(),
+            own_name: own_name::read,
         }
     }
 
@@ -58,7 +67,10 @@ impl Sender {
         notification: &Notification,
     ) -> Result<(), SendError> {
         match Destination::parse(target, credentials)? {
-            Destination::Mail(mail) => mail::send(&mail, notification, &self.partial_deliveries).await,
+            Destination::Mail(mail) => {
+                let own_name = tokio::task::spawn_blocking(self.own_name).await.ok().flatten();
+                mail::send(&mail, own_name.as_deref(), notification, &self.partial_deliveries).await
+            }
             Destination::Webhook(webhook) => {
                 let request = formats::request(webhook.format, notification);
                 webhook::call(&webhook, request, &self.proxies).await

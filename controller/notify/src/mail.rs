@@ -1,6 +1,7 @@
 //! Composes a mail, and submits it for the recipients that the server accepts.
 
 use std::collections::VecDeque;
+use std::time::Duration;
 
 use drover_http::HttpError;
 use lettre::address::Envelope;
@@ -14,12 +15,12 @@ use lettre::{Address, Message};
 use parking_lot::Mutex;
 use tokio::time::{Instant, timeout_at};
 
-use crate::SEND_TIMEOUT;
 use crate::error::{Refusal, SendError};
-use crate::notification::Notification;
-use crate::smtp;
+use crate::notification::{Notification, Status};
+use crate::replies::{Objection, is_about_greeting, objection};
 use crate::target::MailTarget;
 use crate::text::{self, Markup};
+use crate::{CONFIRMATION_TIMEOUT, SEND_TIMEOUT, TEST_TIMEOUT, smtp};
 
 /// Webmail clients clip a mail at about 100 kB.
 const BODY_BYTES_MAX: usize = 64 << 10;
@@ -56,8 +57,10 @@ struct Rejections {
     recipients: Vec<Address>,
     /// Names the first one, with the server's reason.
     first_problem: Option<String>,
-    /// Why the server has permanently rejected the mail's content, for all recipients.
-    content_problem: Option<String>,
+    /// Whether one was rejected because of the sender's quota or rate limit, which would stop the next mail too.
+    has_reached_limit: bool,
+    /// Why the server has permanently rejected the mail itself, for all recipients.
+    of_mail: Option<(String, Refusal)>,
 }
 
 pub(crate) fn compose(
@@ -95,6 +98,7 @@ pub(crate) fn compose(
 
 pub(crate) async fn send(
     target: &MailTarget<'_>,
+    own_name: Option<&str>,
     notification: &Notification,
     partial_deliveries: &PartialDeliveries,
 ) -> Result<(), SendError> {
@@ -106,19 +110,30 @@ pub(crate) async fn send(
     let recipients = partial_deliveries
         .remaining(&mail)
         .unwrap_or_else(|| target.recipients.clone());
+    let submission = Submission {
+        target,
+        recipients: &recipients,
+        message: &message,
+        began: Instant::now(),
+        confirmation_timeout: match notification.status() {
+            Some(Status::Test) => TEST_TIMEOUT,
+            _ => CONFIRMATION_TIMEOUT,
+        },
+    };
 
-    let deadline = Instant::now() + SEND_TIMEOUT;
-    let opened = timeout_at(deadline, smtp::open(target)).await;
-    let timed_out = HttpError::Timeout(SEND_TIMEOUT).to_string();
-    // A port that expects TLS from the start sends no greeting.
-    let opened = opened.unwrap_or_else(|_| Err(format!("{timed_out}; check the port and --smtp-security")));
-    let mut session = opened.map_err(failed)?;
-    let submitted = timeout_at(deadline, submit(&mut session, target, &recipients, &message)).await;
-    let submitted = submitted.map_err(|_| failed(timed_out))?;
-    let _ = timeout_at(deadline, smtp::quit(session)).await;
-    let rejections = submitted.map_err(failed)?;
-    if let Some(problem) = rejections.content_problem {
-        return Err(failed(problem).with_refusal(Some(Refusal::Message)));
+    let mut outcome = submission.run(own_name).await;
+    let total_failure = match &outcome {
+        Ok(rejections) if rejections.recipients.len() < recipients.len() => None,
+        Ok(rejections) => rejections.first_problem.as_deref(),
+        Err(problem) => Some(problem.as_str()),
+    };
+    // A server that cannot resolve the name may still accept an address.
+    if own_name.is_some() && total_failure.is_some_and(is_about_greeting) {
+        outcome = submission.run(None).await;
+    }
+    let rejections = outcome.map_err(failed)?;
+    if let Some((problem, refusal)) = rejections.of_mail {
+        return Err(failed(problem).with_refusal(Some(refusal)));
     }
     partial_deliveries.record(mail, &rejections.recipients);
 
@@ -129,46 +144,98 @@ pub(crate) async fn send(
     if all == 1 {
         return Err(failed(problem));
     }
+    let is_refusal = rejected < all && !rejections.has_reached_limit;
     Err(failed(format!(
         "{problem}; it accepted the mail for {} of {all} recipients",
         all - rejected
     ))
-    .with_refusal((rejected < all).then_some(Refusal::SomeRecipients)))
+    .with_refusal(is_refusal.then_some(Refusal::SomeRecipients)))
 }
 
-/// lettre's own transaction either gives up at a rejected recipient, or does not report it.
-async fn submit(
-    session: &mut AsyncSmtpConnection,
-    target: &MailTarget<'_>,
-    recipients: &[Address],
-    message: &[u8],
-) -> Result<Rejections, String> {
-    smtp::log_in(session, target).await?;
-    let reply = session
-        .command(Mail::new(Some(target.from.clone()), Vec::new()))
-        .await;
-    reply.map_err(|error| smtp::problem(target, &format!("the sender {}", target.from), &error))?;
-    let mut rejections = Rejections::default();
-    for recipient in recipients {
-        if let Err(error) = session.command(Rcpt::new(recipient.clone(), Vec::new())).await {
-            let problem = smtp::problem(target, &format!("the recipient {recipient}"), &error);
-            if error.status().is_none() {
-                // After a rejection, a server may close the connection.
-                return Err(rejections.first_problem.unwrap_or(problem));
+/// One mail for some of its recipients. Errors complete the sentence "the server …".
+struct Submission<'a> {
+    target: &'a MailTarget<'a>,
+    recipients: &'a [Address],
+    message: &'a [u8],
+    /// The start of both time limits.
+    began: Instant,
+    confirmation_timeout: Duration,
+}
+
+impl Submission<'_> {
+    /// Submits the mail in a new session.
+    async fn run(&self, own_name: Option<&str>) -> Result<Rejections, String> {
+        let timed_out = |limit: Duration| HttpError::Timeout(limit).to_string();
+        let deadline = self.began + SEND_TIMEOUT;
+        let opened = timeout_at(deadline, smtp::open(self.target, own_name)).await;
+        // A port that expects TLS from the start sends no greeting.
+        let remedy = "check the port and --smtp-security";
+        let mut session = opened.map_err(|_| format!("{}; {remedy}", timed_out(SEND_TIMEOUT)))??;
+        let begun = timeout_at(deadline, self.begin(&mut session)).await;
+        let outcome = match begun.map_err(|_| timed_out(SEND_TIMEOUT))? {
+            Ok(rejections) if rejections.recipients.len() < self.recipients.len() => {
+                let limit = self.confirmation_timeout;
+                let finished = timeout_at(self.began + limit, self.finish(&mut session, rejections)).await;
+                finished.map_err(|_| timed_out(limit))?
             }
-            rejections.recipients.push(recipient.clone());
-            rejections.first_problem.get_or_insert(problem);
-        }
+            outcome => outcome,
+        };
+        smtp::quit(session).await;
+        outcome
     }
-    if rejections.recipients.len() < recipients.len() {
-        let refused = |error: SmtpError| smtp::problem(target, "the mail", &error);
-        expect_code(&session.command(Data).await.map_err(refused)?, 354)?;
-        match session.message(message).await {
-            Err(error) if error.is_permanent() => rejections.content_problem = Some(refused(error)),
-            reply => expect_code(&reply.map_err(refused)?, 250)?,
+
+    /// Does the steps before the mail's content. lettre's own transaction either gives up at a rejected recipient, or does not
+    /// report it.
+    async fn begin(&self, session: &mut AsyncSmtpConnection) -> Result<Rejections, String> {
+        let target = self.target;
+        smtp::log_in(session, target).await?;
+        let reply = session
+            .command(Mail::new(Some(target.from.clone()), Vec::new()))
+            .await;
+        reply.map_err(|error| smtp::problem(target, &format!("the sender {}", target.from), &error))?;
+        let mut rejections = Rejections::default();
+        for recipient in self.recipients {
+            if let Err(error) = session.command(Rcpt::new(recipient.clone(), Vec::new())).await {
+                let problem = smtp::problem(target, &format!("the recipient {recipient}"), &error);
+                if error.status().is_none() {
+                    // After a rejection, a server may close the connection.
+                    return Err(rejections.first_problem.unwrap_or(problem));
+                }
+                rejections.recipients.push(recipient.clone());
+                rejections.first_problem.get_or_insert(problem);
+                rejections.has_reached_limit |= objection(&error) == Objection::Limit;
+            }
         }
+        if rejections.recipients.len() < self.recipients.len() {
+            let reply = session.command(Data).await;
+            expect_code(&reply.map_err(|error| self.problem(&error))?, 354)?;
+        }
+        Ok(rejections)
     }
-    Ok(rejections)
+
+    /// Sends the content, and awaits the confirmation.
+    async fn finish(
+        &self,
+        session: &mut AsyncSmtpConnection,
+        mut rejections: Rejections,
+    ) -> Result<Rejections, String> {
+        match session.message(self.message).await {
+            Ok(reply) => expect_code(&reply, 250)?,
+            Err(error) => {
+                let refusal = match objection(&error) {
+                    Objection::Content => Refusal::Message,
+                    Objection::Other if error.is_permanent() => Refusal::Unexplained,
+                    Objection::Other | Objection::Limit => return Err(self.problem(&error)),
+                };
+                rejections.of_mail = Some((self.problem(&error), refusal));
+            }
+        }
+        Ok(rejections)
+    }
+
+    fn problem(&self, error: &SmtpError) -> String {
+        smtp::problem(self.target, "the mail", error)
+    }
 }
 
 /// Any other positive code means that the server is at another step, and would read the mail as commands or has not taken it.

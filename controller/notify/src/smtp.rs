@@ -48,14 +48,18 @@ fn broken(error: io::Error) -> String {
     format!("cannot be asked: {error}")
 }
 
-/// A session that is ready for the login.
-pub(crate) async fn open(target: &MailTarget<'_>) -> Result<AsyncSmtpConnection, String> {
+/// A session that is ready for the login. `own_name` is this machine's fully qualified name.
+pub(crate) async fn open(
+    target: &MailTarget<'_>,
+    own_name: Option<&str>,
+) -> Result<AsyncSmtpConnection, String> {
     let stream = connect_tcp(&target.host, target.port).await;
     let stream = stream.map_err(|error| error.to_string())?;
     // Servers reject a host name that is not fully qualified, but accept an address (RFC 5321, 4.1.4).
-    let client = match stream.local_addr().map_err(broken)?.ip() {
-        IpAddr::V4(address) => ClientId::Ipv4(address),
-        IpAddr::V6(address) => ClientId::Ipv6(address),
+    let client = match (own_name, stream.local_addr().map_err(broken)?.ip()) {
+        (Some(name), _) => ClientId::Domain(name.to_owned()),
+        (None, IpAddr::V4(address)) => ClientId::Ipv4(address),
+        (None, IpAddr::V6(address)) => ClientId::Ipv6(address),
     };
     let stream: Box<dyn AsyncTokioStream> = match target.security {
         Security::None => Box::new(stream),

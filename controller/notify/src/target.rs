@@ -4,6 +4,7 @@ use std::ops::RangeInclusive;
 use std::sync::Arc;
 
 use drover_http::{trusting_pem, trusting_system_and};
+use drover_proto::notify::ChatService;
 use drover_proto::v1::{NotifyCredentials, NotifyFormat, NotifyTarget, Severity, SmtpSecurity};
 use drover_proto::{ApiError, Code};
 use lettre::Address;
@@ -66,6 +67,12 @@ pub(crate) struct Webhook<'a> {
 pub(crate) enum WebhookFormat {
     Json,
     Slack,
+    Teams,
+    /// For a workflow, which may post the card to Teams or read the other keys.
+    JsonWithCard,
+    /// The same with Slack's keys.
+    SlackWithCard,
+    Discord,
     Ntfy,
 }
 
@@ -118,7 +125,11 @@ impl<'a> Destination<'a> {
     ) -> Result<Self, ApiError> {
         check_size("url", &target.url, URL_BYTES_MAX)?;
         known::<Severity>("severity", target.severity, "warning or critical")?;
-        known::<NotifyFormat>("format", target.format, "mail, json, slack or ntfy")?;
+        known::<NotifyFormat>(
+            "format",
+            target.format,
+            "mail, json, slack, teams, discord or ntfy",
+        )?;
         known::<SmtpSecurity>("smtp_security", target.smtp_security, "starttls, tls or none")?;
         check_credentials(credentials)?;
         check_ca(&target.ca_pem)?;
@@ -194,6 +205,36 @@ fn check_ca(pem: &str) -> Result<(), ApiError> {
     Ok(())
 }
 
+fn webhook_format(target: &NotifyTarget) -> Result<WebhookFormat, ApiError> {
+    let is_workflow = target.chat_service() == Some(ChatService::Workflow);
+    Ok(match (target.format(), target.format_in_use()) {
+        (NotifyFormat::Mail, _) | (_, NotifyFormat::Mail) => {
+            let problem = "is mail for a webhook, expected json, slack, teams, discord or ntfy";
+            return Err(invalid("format", problem));
+        }
+        (NotifyFormat::Unspecified | NotifyFormat::Json, _) if is_workflow => WebhookFormat::JsonWithCard,
+        (NotifyFormat::Slack, _) if is_workflow => WebhookFormat::SlackWithCard,
+        (_, NotifyFormat::Unspecified | NotifyFormat::Json) => WebhookFormat::Json,
+        (_, NotifyFormat::Slack) => WebhookFormat::Slack,
+        (_, NotifyFormat::Teams) => WebhookFormat::Teams,
+        (_, NotifyFormat::Discord) => WebhookFormat::Discord,
+        (_, NotifyFormat::Ntfy) => WebhookFormat::Ntfy,
+    })
+}
+
+/// The URL for Discord's own format. Without `wait=true`, Discord also confirms a message that it fails to save.
+fn discord_url(given: &Url) -> Url {
+    let mut url = given.clone();
+    let path = given.path().trim_end_matches('/');
+    url.set_path(path.strip_suffix("/slack").unwrap_or(path));
+    let others = given.query_pairs().filter(|(key, _)| key != "wait");
+    url.query_pairs_mut()
+        .clear()
+        .extend_pairs(others)
+        .append_pair("wait", "true");
+    url
+}
+
 fn parse_webhook<'a>(
     url: Url,
     target: &'a NotifyTarget,
@@ -214,17 +255,7 @@ fn parse_webhook<'a>(
             ));
         }
     }
-    let format = match target.format() {
-        NotifyFormat::Unspecified | NotifyFormat::Json => WebhookFormat::Json,
-        NotifyFormat::Slack => WebhookFormat::Slack,
-        NotifyFormat::Ntfy => WebhookFormat::Ntfy,
-        NotifyFormat::Mail => {
-            return Err(invalid(
-                "format",
-                "is mail for a webhook, expected json, slack or ntfy",
-            ));
-        }
-    };
+    let format = webhook_format(target)?;
     if target.heartbeat_ms != 0 && !HEARTBEAT_MS.contains(&target.heartbeat_ms) {
         let problem = format!("is {}, expected 1 second to 24 hours", target.heartbeat_ms);
         return Err(invalid("heartbeat_ms", &problem));
@@ -253,7 +284,10 @@ fn parse_webhook<'a>(
         return Err(invalid("credentials.username", problem));
     }
     Ok(Webhook {
-        url,
+        url: match format {
+            WebhookFormat::Discord => discord_url(&url),
+            _ => url,
+        },
         format,
         credentials,
         ca_pem: &target.ca_pem,

@@ -41,6 +41,8 @@ pub(crate) enum Markup {
     /// Slack, or Mattermost, which always interprets Markdown and mentions. Slack would show Markdown's backslash escapes, so
     /// invisible spaces break the markup instead.
     Chat,
+    /// The Markdown of Teams and Discord, which needs no HTML entities.
+    Markdown,
 }
 
 /// Whitespace, control characters, and those that change the direction of the following text.
@@ -64,6 +66,16 @@ fn push_for_chat(line: &mut String, previous: char, c: char) {
     }
 }
 
+/// Like [`push_for_chat`]. `<` begins a mention, and `||` hides a text.
+fn push_for_markdown(line: &mut String, previous: char, c: char) {
+    match c {
+        '&' | '>' => line.push(c),
+        '<' => line.extend([c, ZERO_WIDTH_SPACE]),
+        '|' if previous == '|' => line.extend([ZERO_WIDTH_SPACE, c]),
+        _ => push_for_chat(line, previous, c),
+    }
+}
+
 /// `text` as one line of at most `bytes_max` bytes, without control characters and markup.
 pub(crate) fn line(text: &str, bytes_max: usize, markup: Markup) -> String {
     let words = text.split(is_separator).filter(|word| !word.is_empty());
@@ -75,6 +87,7 @@ pub(crate) fn line(text: &str, bytes_max: usize, markup: Markup) -> String {
     for c in spaced.skip(1) {
         match markup {
             Markup::None => line.push(c),
+            Markup::Markdown => push_for_markdown(&mut line, previous, c),
             Markup::Chat => push_for_chat(&mut line, previous, c),
         }
         if line.len() > bytes_max {
@@ -151,7 +164,7 @@ fn paragraph(entry: &Entry, now_ms: u64, has_title: bool, markup: Markup) -> Str
 /// The entries that fit into `bytes_max` bytes, and the number of the others.
 pub(crate) fn body(notification: &Notification, bytes_max: usize, markup: Markup) -> String {
     // A chat shows the subject directly above the body.
-    let repeats_subject = markup == Markup::Chat
+    let repeats_subject = markup != Markup::None
         && matches!(&notification.entries[..], [only] if only.problem.title == notification.title);
     let mut paragraphs = Vec::new();
     let mut bytes = COUNT_BYTES_MAX;

@@ -28,6 +28,8 @@ const REFUSALS: [StatusCode; 3] = [
     StatusCode::PAYLOAD_TOO_LARGE,
     StatusCode::UNPROCESSABLE_ENTITY,
 ];
+/// The connectors of Teams report every failure with the status 200, and an answer that begins with these words.
+const CONNECTOR_FAILURE: &str = "Webhook message delivery failed";
 
 pub(crate) async fn call(
     webhook: &Webhook<'_>,
@@ -101,7 +103,7 @@ fn judge(webhook: &Webhook<'_>, head: &Parts, answer: &str) -> Result<(), String
     let status = head.status;
     let start: String = answer.chars().take(20).map(|c| c.to_ascii_lowercase()).collect();
     let is_page = start.starts_with("<!doctype html") || start.starts_with("<html");
-    if status.is_success() {
+    if status.is_success() && !answer.starts_with(CONNECTOR_FAILURE) {
         // healthchecks.io answers this for an unknown check.
         if answer == "OK (not found)" {
             return Err(format!(
@@ -109,7 +111,7 @@ fn judge(webhook: &Webhook<'_>, head: &Parts, answer: &str) -> Result<(), String
             ));
         }
         // Chat and ntfy servers answer unknown paths with their web application.
-        if is_page && webhook.format != WebhookFormat::Json {
+        if is_page && !matches!(webhook.format, WebhookFormat::Json | WebhookFormat::JsonWithCard) {
             return Err(format!(
                 "returned {status} with a web page instead of a confirmation; correct the URL"
             ));

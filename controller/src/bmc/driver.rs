@@ -1,7 +1,14 @@
 //! The operations that the controller needs of a BMC, independent of its protocol.
 
+use std::time::Duration;
+
 use drover_proto::v1::{BmcLogin, BmcSystem};
 use drover_proto::{ApiError, Code};
+
+/// Timeout of one request. A busy BMC may take many seconds to respond.
+pub const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
+/// Timeout of a request's TCP connection. Even a busy BMC accepts it at once, unlike one without power.
+pub const CONNECT_TIMEOUT: Duration = Duration::from_secs(8);
 
 /// The power state that a BMC reports.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -24,7 +31,7 @@ pub enum Reset {
 /// Why a call has failed, with a message that names the BMC.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum BmcError {
-    /// The credentials are wrong. Further attempts would lock the account.
+    /// The BMC has refused the login. Another attempt within a minute could lock the account.
     #[error("{0}")]
     LoginRejected(String),
     /// The BMC has understood the command, but does not execute it in its current state.
@@ -35,7 +42,10 @@ pub enum BmcError {
         "the BMC reports that its machine is off, but the host is up: it is the BMC of another machine, or has lost track of its own"
     )]
     MisreportsOff,
-    /// Any other failure. The command may still have taken effect.
+    /// The request may have reached the BMC, which may still execute it.
+    #[error("{0}")]
+    NoAnswer(String),
+    /// Any other failure. The command may have taken effect already.
     #[error("{0}")]
     Other(String),
 }
@@ -46,7 +56,7 @@ impl From<BmcError> for ApiError {
     }
 }
 
-/// The BMC of one machine. Each request ends within seconds.
+/// The BMC of one machine. Each request ends within [`REQUEST_TIMEOUT`].
 #[tonic::async_trait]
 pub trait Bmc: Send + Sync {
     /// Reads the power state.
@@ -57,7 +67,7 @@ pub trait Bmc: Send + Sync {
         Ok((self.power().await?, None))
     }
 
-    /// Switches the machine off or on.
+    /// Switches the machine off or on. After [`Bmc::read`], the command is sent at once, and only once.
     async fn reset(&self, to: Reset) -> Result<(), BmcError>;
 
     /// Like [`Bmc::power`], but fails if the BMC shows that it would not switch the machine off. Changes nothing.

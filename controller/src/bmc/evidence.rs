@@ -16,7 +16,7 @@ use std::time::Duration;
 use super::driver::Power;
 
 /// How long a BMC may take to cut the power after it has accepted the command.
-const POWER_CUT_TIME: Duration = Duration::from_secs(10);
+pub(super) const POWER_CUT_TIME: Duration = Duration::from_secs(10);
 /// How long a BMC may report an outdated power state. Some cache it for more than 30 s.
 pub(super) const CACHE_TIME: Duration = Duration::from_secs(35);
 

@@ -5,7 +5,6 @@
 //!
 //! Unreachable hosts count as up but not in contact. If they are the majority, an operator must confirm a host is off.
 
-use std::sync::Arc;
 use std::time::Duration;
 
 use drover_proto::{ApiError, Code};
@@ -13,9 +12,7 @@ use drover_state::State;
 use tokio::time::{Instant, sleep};
 
 use super::switch::POLL_INTERVAL;
-
-/// Returns whether this controller has accepted a call from the named host within the given duration.
-pub(crate) type Hears = Arc<dyn Fn(&str, Duration) -> bool + Send + Sync>;
+use crate::leader::leases::Leases;
 
 /// The number of hosts in contact with this controller, and the total number of hosts.
 #[derive(Clone, Copy, Debug)]
@@ -25,11 +22,14 @@ pub(super) struct Heard {
 }
 
 impl Heard {
-    pub(super) fn count(state: &State, hears: &Hears) -> Self {
+    pub(super) fn count(state: &State, leases: &Leases) -> Self {
         let within = Duration::from_millis(state.host_timeout_ms());
+        let now = std::time::Instant::now();
         let specs = state.hosts().filter_map(|host| host.spec.as_ref());
         Self {
-            heard: specs.filter(|spec| hears(&spec.name, within)).count(),
+            heard: specs
+                .filter(|spec| leases.is_responsive(&spec.name, within, now))
+                .count(),
             all: state.host_count(),
         }
     }

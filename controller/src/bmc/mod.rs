@@ -5,17 +5,22 @@
 //! | file | what |
 //! | --- | --- |
 //! | `switch`, `evidence` | switch one host; decide when it is off |
+//! | `delay` | whether the host has had its time to return |
 //! | `hearing` | whether this leader is in contact with enough hosts to switch one off |
 //! | `quorum` | whether the controllers can do without the host's machine |
 //! | `identity` | verify that each reading is from the host's own system |
 //! | `checks` | check regularly that each BMC can switch its host off |
+//! | `logins`, `leader` | when a refused login is tried again; what checks and power orders share |
 //! | `driver`, `redfish` | the BMC interface; its Redfish implementation |
 
 mod checks;
+mod delay;
 mod driver;
 mod evidence;
 mod hearing;
 mod identity;
+mod leader;
+mod logins;
 mod quorum;
 mod redfish;
 mod switch;
@@ -27,37 +32,50 @@ use std::time::Duration;
 use drover_proto::v1::command::Kind;
 use drover_proto::v1::{EndSwitchOff, EndSwitchOn, OrderSwitchOff};
 use drover_proto::{ApiError, Code};
-use drover_state::fencing::{POWER_CUT_DELAY_MS, PowerCut, power_cut};
+use drover_state::fencing::power_cut;
 use drover_state::levels::{BMC_CHECKS, SWITCH_ONS};
 use drover_state::{PowerChange, PowerOrder, State};
+use futures_util::future::join;
 use tokio::task::{AbortHandle, JoinSet};
 use tokio::time::{Instant, sleep};
 
-pub(crate) use self::checks::{check, check_regularly};
-pub use self::driver::{Bmc, BmcError, Bmcs, Power, Reset};
+pub(crate) use self::checks::check;
+use self::delay::Delay;
+pub use self::driver::{Bmc, BmcError, Bmcs, CONNECT_TIMEOUT, Power, REQUEST_TIMEOUT, Reset};
 use self::evidence::Evidence;
-use self::hearing::{Heard, Hears};
+use self::hearing::Heard;
 use self::identity::Verifier;
+use self::leader::Leader;
 pub use self::redfish::{Redfish, RedfishBmcs};
-use self::switch::POLL_INTERVAL;
+use self::switch::{POLL_INTERVAL, Switch};
 use crate::consensus::Consensus;
+use crate::leader::memory::LeaderMemory;
 
 /// How often a delayed switch-off checks whether it is due, and still needed.
 const DELAY_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Executes pending power orders whenever this controller is the leader. Never returns.
-pub(crate) async fn switch_off_lost_hosts(consensus: Consensus, bmcs: Arc<dyn Bmcs>, hears: Hears) {
+/// Checks the BMCs and executes the power orders whenever this controller is the leader.
+pub(crate) async fn run(consensus: Consensus, bmcs: Arc<dyn Bmcs>, memory: Arc<LeaderMemory>) {
     let mut leadership = consensus.leadership();
+    loop {
+        let Ok(term) = leadership.wait_for(Option::is_some).await.map(|term| *term) else {
+            return;
+        };
+        let leader = Arc::new(Leader::new(consensus.clone(), bmcs.clone(), memory.clone()));
+        let deposed = async { leadership.wait_for(|now| *now != term).await.is_ok() };
+        tokio::select! {
+            is_alive = deposed => if !is_alive { return },
+            _ = join(checks::check_regularly(&leader), execute_orders(&leader)) => {}
+        }
+    }
+}
+
+/// Executes pending power orders. Never returns.
+async fn execute_orders(leader: &Arc<Leader>) {
+    let consensus = &leader.consensus;
     let mut orders = JoinSet::new();
     let mut in_progress: BTreeMap<(String, String, PowerChange), AbortHandle> = BTreeMap::new();
     loop {
-        if leadership.borrow_and_update().is_none() {
-            orders.abort_all();
-            in_progress.clear();
-            if leadership.wait_for(Option::is_some).await.is_err() {
-                return;
-            }
-        }
         let change = consensus.next_change([drover_state::Topic::Cluster]);
         let wanted = consensus.read(drover_state::power_orders);
         let key = |order: &PowerOrder| (order.login.host.clone(), order.url.clone(), order.change);
@@ -69,23 +87,22 @@ pub(crate) async fn switch_off_lost_hosts(consensus: Consensus, bmcs: Arc<dyn Bm
             !task.is_finished()
         });
         for order in wanted {
-            in_progress.entry(key(&order)).or_insert_with(|| {
-                orders.spawn(execute(consensus.clone(), bmcs.clone(), hears.clone(), order))
-            });
+            in_progress
+                .entry(key(&order))
+                .or_insert_with(|| orders.spawn(execute(leader.clone(), order)));
         }
         tokio::select! {
             () = change.wait() => {}
-            alive = leadership.changed() => if alive.is_err() { return },
             Some(_) = orders.join_next() => {}
         }
     }
 }
 
-async fn execute(consensus: Consensus, bmcs: Arc<dyn Bmcs>, hears: Hears, order: PowerOrder) {
-    let host = &order.login.host;
+async fn execute(leader: Arc<Leader>, order: PowerOrder) {
+    let (consensus, host) = (&leader.consensus, &order.login.host);
     let recorded = match order.change {
-        PowerChange::Off { since_ms } => execute_off(&consensus, &*bmcs, &hears, &order, since_ms).await,
-        PowerChange::On => match switch_on(&consensus, &*bmcs, &order).await {
+        PowerChange::Off { since_ms } => execute_off(&leader, &order, since_ms).await,
+        PowerChange::On => match switch_on(&leader, &order).await {
             Err(fault) if fault.code != Code::BmcFailed => Err(fault),
             result => {
                 let end = EndSwitchOn {
@@ -104,30 +121,36 @@ async fn execute(consensus: Consensus, bmcs: Arc<dyn Bmcs>, hears: Hears, order:
 }
 
 /// Switches the host off and records the result.
-async fn execute_off(
-    consensus: &Consensus,
-    bmcs: &dyn Bmcs,
-    hears: &Hears,
-    order: &PowerOrder,
-    since_ms: u64,
-) -> Result<(), ApiError> {
-    let host = &order.login.host;
+async fn execute_off(leader: &Leader, order: &PowerOrder, since_ms: u64) -> Result<(), ApiError> {
+    let (consensus, host) = (&leader.consensus, &order.login.host);
     let was_ordered = consensus.read(|state| {
         state
             .host(host)
             .and_then(|host| host.bmc.as_ref())
             .is_some_and(|bmc| bmc.ordered)
     });
-    let result = match switch_off(consensus, bmcs, hears, order, since_ms).await {
-        Err(fault)
-            if !matches!(
-                fault.code,
-                Code::BmcFailed | Code::ControllerNeeded | Code::Cancelled
-            ) =>
-        {
-            return Err(fault);
+    let verifier = Verifier::new(leader, order);
+    let result = match open(leader, order) {
+        Ok(bmc) => {
+            let mut switch = Switch::new(bmc, &verifier);
+            if was_ordered {
+                switch.expect_late_command();
+            }
+            let result = match switch_off(leader, &mut switch, order, since_ms, was_ordered).await {
+                Err(fault)
+                    if !matches!(
+                        fault.code,
+                        Code::BmcFailed | Code::ControllerNeeded | Code::Cancelled
+                    ) =>
+                {
+                    return Err(fault);
+                }
+                result => result,
+            };
+            switch.await_late_commands().await;
+            result
         }
-        result => result,
+        Err(fault) => Err(fault),
     };
     // Older feature levels do not record in the state that the host must be switched on again.
     let switches_on = result
@@ -140,7 +163,7 @@ async fn execute_off(
         reason: result.err().map(Into::into),
     };
     consensus.propose_as_leader(Kind::EndSwitchOff(end)).await?;
-    if switches_on && let Err(fault) = switch_on(consensus, bmcs, order).await {
+    if switches_on && let Err(fault) = switch_on(leader, order).await {
         tracing::warn!(host, %fault, "host was switched off, but could not be switched on again");
     }
     Ok(())
@@ -152,34 +175,38 @@ async fn execute_off(
 /// `bmc_failed`: the power state is unknown. `controller_needed`: the machine must stay on. `cancelled`: no VM needs the
 /// switch-off now. Otherwise the order is invalid, or this controller does not lead.
 async fn switch_off(
-    consensus: &Consensus,
-    bmcs: &dyn Bmcs,
-    hears: &Hears,
+    leader: &Leader,
+    switch: &mut Switch<'_>,
     order: &PowerOrder,
     since_ms: u64,
+    was_ordered: bool,
 ) -> Result<Power, ApiError> {
-    let host = &order.login.host;
-    let delayed_until = Instant::now() + Duration::from_millis(POWER_CUT_DELAY_MS);
-    let is_due = || {
-        let cut = consensus.read(|state| power_cut(state, host, since_ms));
-        cut.map(|cut| cut == PowerCut::Prompt || Instant::now() >= delayed_until)
+    let (consensus, host, began) = (&leader.consensus, order.login.host.as_str(), Instant::now());
+    let host_timeout = Duration::from_millis(consensus.read(State::host_timeout_ms));
+    let cut = || consensus.read(|state| power_cut(state, host, since_ms));
+    let mut delay = Delay::new(host_timeout, leader.since.elapsed());
+    let (leases, heartbeat_timeout) = (&leader.memory.leases, delay.heartbeat_timeout());
+    let mut is_due = || -> Result<bool, ApiError> {
+        let (cut, now) = (cut()?, std::time::Instant::now());
+        let is_returning = leases.awaits_heartbeat(host, heartbeat_timeout, now)
+            || leases.is_responsive(host, host_timeout, now);
+        // After the order the host cannot return.
+        Ok(was_ordered || delay.is_over(began.elapsed(), cut, is_returning)?)
     };
-    let bmc = open(bmcs, order)?;
-    let verifier = Verifier::new(consensus, order);
     // Wait two heartbeats first, because the host may reconnect or more hosts may fail.
     let heartbeat_ms = consensus.read(|state| state.settings().heartbeat_ms);
     sleep(Duration::from_millis(heartbeat_ms * 2)).await;
-    // Allow twice the host timeout. After one timeout, silent hosts are marked down or unreachable and `is_due` decides.
-    let limit = Duration::from_millis(consensus.read(State::host_timeout_ms) * 2);
-    let count = || is_due().map(|_| consensus.read(|state| Heard::count(state, hears)));
-    hearing::wait_for_half(limit, count).await?;
+    // Allow twice the host timeout. After one timeout, silent hosts are marked down or unreachable and `cut` decides.
+    let count = || cut().map(|_| consensus.read(|state| Heard::count(state, leases)));
+    hearing::wait_for_half(host_timeout * 2, count).await?;
     // Read the power state before the delay, so that VMs do not wait out the delay if the BMC died with its host.
-    let mut before = switch::first_reading(&*bmc, &verifier).await?;
-    if !is_due()? {
+    let mut before = switch.first_reading().await?;
+    // The host may register during any reading.
+    while !is_due()? {
         while !is_due()? {
             sleep(DELAY_CHECK_INTERVAL).await;
         }
-        before = switch::first_reading(&*bmc, &verifier).await?;
+        before = switch.first_reading().await?;
     }
     let members = consensus.status().members;
     consensus.read(|state| quorum::check(&members, state.hosts(), host))?;
@@ -190,24 +217,22 @@ async fn switch_off(
         found_off: before == Power::Off && consensus.read(State::feature_level) >= BMC_CHECKS,
     });
     let confirm = || consensus.propose_as_leader(entry.clone());
-    switch::switch_off(
-        &*bmc,
-        &verifier,
-        &before,
-        Evidence::new(order.misreports_off),
-        confirm,
-    )
-    .await?;
+    switch
+        .switch_off(&before, Evidence::new(order.misreports_off), confirm)
+        .await?;
     Ok(before)
 }
 
 /// Switches the host on, so that it can run VMs if it is intact.
-async fn switch_on(consensus: &Consensus, bmcs: &dyn Bmcs, order: &PowerOrder) -> Result<(), ApiError> {
-    let bmc = open(bmcs, order)?;
-    switch::switch_on(&*bmc, &Verifier::new(consensus, order)).await
+async fn switch_on(leader: &Leader, order: &PowerOrder) -> Result<(), ApiError> {
+    let verifier = Verifier::new(leader, order);
+    let mut switch = Switch::new(open(leader, order)?, &verifier);
+    switch.switch_on().await
 }
 
-fn open(bmcs: &dyn Bmcs, order: &PowerOrder) -> Result<Box<dyn Bmc>, ApiError> {
-    bmcs.open(&order.url, &order.login)
+fn open(leader: &Leader, order: &PowerOrder) -> Result<Box<dyn Bmc>, ApiError> {
+    leader
+        .bmcs
+        .open(&order.url, &order.login)
         .map_err(|fault| ApiError::new(Code::BmcFailed, fault.message))
 }

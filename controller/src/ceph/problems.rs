@@ -493,7 +493,12 @@ pub(super) fn other_checks(reading: &Reading, known: &[CephProblem]) -> Vec<Ceph
             .any(|(check, by)| *check == code && known.iter().any(|problem| problem.code == *by)),
     };
     let convert = |check: &CephProblem| {
-        let remedy = "see `ceph health detail`";
+        let remedy = match check.code.as_str() {
+            "OSD_SCRUB_ERRORS" | "PG_DAMAGED" => {
+                "repair the damaged copies, as in docs/runbooks/ceph.md#scrub-errors"
+            }
+            _ => "see `ceph health detail`",
+        };
         // Drover uses none of the managers' modules.
         match check.severity() == CephHealth::Error && !check.code.starts_with("MGR_MODULE_") {
             true => error(&check.code, check.message.as_str(), remedy),

@@ -7,8 +7,8 @@
 use std::collections::BTreeMap;
 
 use drover_proto::v1::{Reason, Vm, VmState};
-use drover_state::epoch_of;
 use drover_state::limits::VMS_MAX;
+use drover_state::{State, epoch_of};
 use parking_lot::Mutex;
 
 /// The newest reports by VM.
@@ -46,6 +46,9 @@ impl Freezes {
             table.vms.clear();
             table.term = term;
         }
+        if !frozen && drover_failpoints::seeded_bug("freezes-never-end") {
+            return;
+        }
         // Ignore reports with a lower epoch or sequence number.
         let is_late = |known: &FreezeReport| known.at.1 > 0 && known.at > (epoch, seq);
         if table.vms.get(vm).is_some_and(is_late) {
@@ -69,6 +72,20 @@ impl Freezes {
             vm.reason = freeze.reason.as_deref().cloned();
         }
         vm
+    }
+
+    /// The names of the VMs that [`Self::merge`] would mark as paused.
+    pub(crate) fn frozen_vms(&self, term: Option<u64>, state: &State) -> Vec<String> {
+        let table = self.0.lock();
+        let reported = table.vms.iter().filter(|(_, report)| report.frozen);
+        reported
+            .filter(|(name, _)| {
+                state
+                    .vm(name)
+                    .is_some_and(|vm| table.freeze_of(term, vm).is_some())
+            })
+            .map(|(name, _)| name.clone())
+            .collect()
     }
 
     /// The VM's state as [`Self::merge`] would return it.

@@ -77,6 +77,8 @@ struct Lease {
     received: Instant,
     /// When this leader last received a heartbeat or a registration.
     heard: Option<Instant>,
+    /// When the host registered, unless it has sent a heartbeat since.
+    registered: Option<Instant>,
     /// Start of the most recent long gap between two heartbeats.
     last_silence: Option<Instant>,
     /// A HostDown entry is being written: no grants until it is applied.
@@ -98,6 +100,7 @@ impl Leases {
         if let Some(lease) = table.lease(host, now) {
             lease.last_silence = timeout.and_then(|timeout| lease.silence(lease.received, timeout, now));
             lease.received = lease.received.max(now);
+            lease.registered = None;
         }
         table.hear(host, now);
     }
@@ -108,9 +111,17 @@ impl Leases {
         let Some(table) = table.as_mut() else { return };
         let joins_end = table.joins_end.map_or(now, |end| end.max(now)) + JOIN_TIME;
         table.joins_end = Some(joins_end.min(now + JOIN_WAVE_MAX));
-        if table.lease(host, now).is_some() {
+        if let Some(lease) = table.lease(host, now) {
+            lease.registered = Some(now);
             table.hear(host, now);
         }
+    }
+
+    /// Whether the host has registered in the last `within`, and has sent no heartbeat since.
+    pub(crate) fn awaits_heartbeat(&self, host: &str, within: Duration, now: Instant) -> bool {
+        let table = self.table.lock();
+        let registered = table.hosts.get(host).and_then(|lease| lease.registered);
+        registered.is_some_and(|at| now.saturating_duration_since(at) <= within)
     }
 
     /// Whether many hosts are joining, so that the heartbeats of a recently heard host may wait behind their handshakes.
@@ -446,6 +457,7 @@ impl Table {
                 Lease {
                     received: now,
                     heard: None,
+                    registered: None,
                     last_silence: None,
                     going_down: false,
                     expiring_runs: false,
@@ -471,6 +483,21 @@ mod tests {
     fn begin_host_down(leases: &Leases, term: u64, host: (&str, bool), now: Instant) -> Vec<String> {
         let silent = leases.silent_hosts(term, [host], TIMEOUT, now);
         leases.begin_host_down(term, [host], TIMEOUT, now, |_, _| !silent.is_empty())
+    }
+
+    #[test]
+    fn registration_awaits_a_heartbeat_also_after_the_host_is_declared_down() {
+        let (leases, start) = (Leases::default(), Instant::now());
+        let awaits = |ms| leases.awaits_heartbeat("host1", Duration::from_secs(30), at(start, ms));
+        leases.note(1, "host1", start);
+        leases.note_registration(1, "host1", at(start, 5_000));
+        assert_eq!(
+            begin_host_down(&leases, 1, ("host1", true), at(start, 6_000)),
+            ["host1"]
+        );
+        assert_eq!([35_000, 35_001].map(awaits), [true, false]);
+        leases.note(1, "host1", at(start, 7_000));
+        assert!(!awaits(7_000));
     }
 
     #[test]

@@ -18,7 +18,7 @@ use crate::consensus::Consensus;
 use crate::leader::availability::{NO_WITNESSES, availability};
 use crate::leader::memory::LeaderMemory;
 use crate::problems::pools::PoolSpace;
-use crate::problems::vms::{is_unresponsive, troubled_disks};
+use crate::status::vms::{is_unresponsive, troubled_disks};
 
 /// Maximum number of active migrations, oldest first, with their own series (up to 75 each). Phase counts cover all.
 const MIGRATIONS_MAX: usize = 256;

@@ -21,6 +21,8 @@ use crate::problems::ProblemList;
 const LOG_RETRY_PAUSE: Duration = Duration::from_secs(1);
 /// Minimum time between two records of a failing target's reason. Some servers put a request ID into each answer.
 const REASON_INTERVAL: Duration = Duration::from_secs(600);
+/// A daily quota has ended after this time, in ms.
+const QUOTA_MS_MAX: u64 = 25 * 3_600_000;
 
 /// The leader's list of problems.
 pub(super) type Lists = watch::Receiver<Option<Arc<ProblemList>>>;
@@ -33,6 +35,15 @@ pub(super) fn is_retry_due(state: &State, name: &str, notice: u64, settings: &Se
     let delivery = state.delivery(name);
     delivery.is_none_or(|delivery| delivery.failure.is_none() || delivery.pending != notice)
         || settings_of(state, name).as_ref() != Some(settings)
+}
+
+/// The number of entries that no recipient gets if a refused message is given up. `None`: later messages wait for it.
+fn missed_entries(refusal: Refusal, entries: usize, failing_ms: u64) -> Option<u32> {
+    match refusal {
+        Refusal::Unexplained if failing_ms < QUOTA_MS_MAX => None,
+        Refusal::Message | Refusal::Unexplained => Some(u32::try_from(entries).unwrap_or(u32::MAX)),
+        Refusal::SomeRecipients => Some(0),
+    }
 }
 
 pub(super) struct Courier {
@@ -102,10 +113,14 @@ impl Courier {
             );
         }
         let refusal = outcome.as_ref().err().and_then(|failure| failure.refusal);
-        let refused = refusal.map(|refusal| match refusal {
-            Refusal::Message => u32::try_from(message.entries.len() + message.omitted).unwrap_or(u32::MAX),
-            Refusal::SomeRecipients => 0,
+        let failing_ms = self.consensus.read(|state| {
+            let failure = state.notify_failure(&self.name);
+            failure.map_or(0, |failure| {
+                self.consensus.now_ms(state).saturating_sub(failure.since_ms)
+            })
         });
+        let entries = message.entries.len() + message.omitted;
+        let refused = refusal.and_then(|refusal| missed_entries(refusal, entries, failing_ms));
         if let Some(pause) = self.record(notice, outcome, refused).await {
             let is_due = |state: &State| is_retry_due(state, &self.name, notice, &settings);
             self.consensus.wait_until(pause, is_due).await;
@@ -162,5 +177,16 @@ impl Courier {
             self.recorded_at = Some(Instant::now());
         }
         pause
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_unexplained_refusal_is_given_up_only_after_a_daily_quota_has_ended() {
+        let after = |hours: u64| missed_entries(Refusal::Unexplained, 3, hours * 3_600_000);
+        assert_eq!([0, 24, 25].map(after), [None, None, Some(3)]);
     }
 }

@@ -104,7 +104,9 @@ impl Happenings {
         let is_muted = |problem: &Problem| {
             state.shutdown().is_some()
                 || silences.until_ms(problem).is_some()
-                || (problem.kind == INTERRUPTION && is_known_as_down(state, silences, &problem.subject))
+                || (problem.kind == INTERRUPTION
+                    && (is_known_as_down(state, silences, &problem.subject)
+                        || is_in_silenced_domain(silences, problem)))
         };
         let count = self.collected.len();
         self.collected
@@ -188,6 +190,13 @@ impl Happenings {
 fn is_known_as_down(state: &State, silences: &Silences<'_>, subject: &str) -> bool {
     let mut kinds = VM_DOWN.iter();
     kinds.any(|kind| state.announced(kind.name, subject).is_some() || silences.covers(kind.name, subject))
+}
+
+/// Whether a silence covers a failure domain of the host that has caused the interruption. Most interruptions become known only
+/// when the host is back, and the loss of its domain has left the list.
+fn is_in_silenced_domain(silences: &Silences<'_>, interruption: &Problem) -> bool {
+    let cause = interruption.caused_by.split_once(" host/");
+    cause.is_some_and(|(_, host)| silences.covers_domain_of(host))
 }
 
 /// The numbers of the events `vm.failed` whose guest had not run. Only the events tell, because the VM may run again by now.

@@ -2,15 +2,15 @@
 //!
 //! Maintenance explains only what began after it, and only if no unplanned loss has a part in it.
 
-use std::cell::LazyCell;
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
-use drover_proto::v1::{DrainPhase, Host};
-use drover_state::{State, drain_phase};
+use drover_proto::v1::Host;
+use drover_state::State;
 
 use super::finding::{Finding, Origin, host_subject, reference};
 use super::kinds::{self, ProblemKind};
 use crate::host_facts::name_of;
+use crate::status::hosts::Hosts;
 
 /// How long after the loss or the cordon of a host a new lack of capacity counts as its effect. It covers a drain.
 const CAPACITY_EFFECT_MS: u64 = 3_600_000;
@@ -81,22 +81,14 @@ pub(super) struct Causes<'a> {
 impl<'a> Causes<'a> {
     pub(super) fn new(state: &'a State) -> Self {
         let shutdown_ms = state.shutdown().map(|shutdown| shutdown.started_ms);
-        let with_guests = LazyCell::new(|| lost_with_guests(state));
+        let hosts = Hosts::new(state);
         let (mut losses, mut cordons_ms) = (BTreeMap::new(), Vec::new());
         for host in state.hosts() {
-            let cordon_ms = host.cordon.as_ref().map(|cordon| cordon.since_ms);
-            cordons_ms.extend(cordon_ms);
-            if host.is_reachable() {
-                continue;
+            cordons_ms.extend(host.cordon.as_ref().map(|cordon| cordon.since_ms));
+            if !host.is_reachable() {
+                let planned_ms = hosts.planned_ms(host);
+                losses.insert(name_of(host), Loss { host, planned_ms });
             }
-            let name = name_of(host);
-            // A host that its witnesses hear is not switched off, and may have lost its guests since.
-            let may_be_idle = !host.is_heard_by_witnesses() || drain_phase(host) == DrainPhase::Empty;
-            let plans = cordon_ms.filter(|_| may_be_idle).into_iter().chain(shutdown_ms);
-            let planned_ms = plans.min().filter(|planned_ms| {
-                *planned_ms <= host.changed_ms && !state.has_runs(name) && !with_guests.contains(name)
-            });
-            losses.insert(name, Loss { host, planned_ms });
         }
         Self {
             losses,
@@ -151,29 +143,4 @@ impl<'a> Causes<'a> {
             planned: unplanned().next().is_none() && self.cordons_ms.iter().copied().any(is_recent),
         }
     }
-}
-
-/// The hosts that had guests when they were last declared down. Only the events tell, because a failover empties the host.
-fn lost_with_guests(state: &State) -> BTreeSet<&str> {
-    let (mut hosts, mut last_loss) = (BTreeSet::new(), None);
-    for event in state.events_after(0, usize::MAX) {
-        match (
-            event.kind.as_str(),
-            event.subject.strip_prefix("host/"),
-            last_loss,
-        ) {
-            ("host.down", Some(host), _) => {
-                hosts.remove(host);
-                last_loss = Some((host, event.time_ms));
-            }
-            ("host.up", Some(host), _) => {
-                hosts.remove(host);
-            }
-            ("vm.unknown", _, Some((host, lost_ms))) if lost_ms == event.time_ms => {
-                hosts.insert(host);
-            }
-            _ => {}
-        }
-    }
-    hosts
 }

@@ -17,6 +17,8 @@ pub(crate) struct Sources {
     pub(crate) now_ms: u64,
     /// The index of the last applied log entry.
     pub(crate) applied: u64,
+    /// Whether this controller leads.
+    pub(crate) leads: bool,
     /// This controller's name, if it is not in contact with a majority.
     pub(crate) isolated_controller: Option<String>,
     pub(crate) controllers: Vec<Controller>,
@@ -31,6 +33,8 @@ pub(crate) struct Sources {
     pub(crate) pools: Vec<(String, Vec<PoolStatus>)>,
     /// Each host's connection table, if it has reported one recently.
     pub(crate) connection_tables: Vec<(String, ConnectionTable)>,
+    /// The VMs that their hosts have reported as frozen.
+    pub(crate) frozen_vms: Vec<String>,
     pub(crate) ceph: CephStatus,
 }
 

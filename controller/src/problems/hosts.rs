@@ -2,7 +2,6 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use drover_proto::Code;
 use drover_proto::v1::{Bmc, DrainPhase, Host, HostSpec};
 use drover_state::{State, check_bmc_identity, firewall_problem};
 use drover_views::lost_link_name;
@@ -12,6 +11,9 @@ use super::finding::{Finding, Origin, Sources, host_subject, listed, reference};
 use super::kinds::{self, ProblemKind};
 use crate::host_facts::{DOMAIN_KEYS, check_unreachable, name_of};
 use crate::releases::{check_agent, check_vmm};
+use crate::status::hosts::{
+    DRAIN_FAILED, QUARANTINE_CAUSE, QUARANTINED, of_data_folder, of_outage, of_planned_absence,
+};
 
 /// Use of a connection table above which it is nearly full, in percent. A full one drops new connections.
 const CONNECTIONS_PERCENT_MAX: u64 = 80;
@@ -71,7 +73,11 @@ fn of_host(kind: &'static ProblemKind, host: &Host, predicate: &str) -> Finding 
 
 fn of_loss(state: &State, loss: &Loss<'_>) -> Finding {
     let host = loss.host;
-    let finding = of_host(loss.kind(), host, &format!("is {}", host.absence())).since(host.changed_ms);
+    let predicate = match loss.planned_ms {
+        Some(_) if host.unreachable.is_none() => of_planned_absence(state).predicate.to_owned(),
+        _ => format!("is {}", host.absence()),
+    };
+    let finding = of_host(loss.kind(), host, &predicate).since(host.changed_ms);
     if let Some(check) = check_unreachable(host) {
         return finding.detail(check.message).remedy(check.remedy);
     }
@@ -132,20 +138,12 @@ fn lost_domains<'a>(
 
 fn add_own(host: &Host, found: &mut Vec<Finding>) {
     if let Some(why) = &host.problem {
-        let is_slow = why.code == Code::DataFolderSlow.as_str();
-        let predicate = match is_slow {
-            true => "has a slow data folder",
-            false => "cannot use its data folder",
-        };
-        let finding = of_host(&kinds::HOST_DATA_FOLDER, host, predicate);
-        found.push(finding.reason(Some(why)).critical_if(!is_slow));
+        let trouble = of_data_folder(why);
+        let finding = of_host(&kinds::HOST_DATA_FOLDER, host, trouble.predicate);
+        found.push(finding.reason(Some(why)).critical_if(trouble.is_critical()));
     }
     if let Some(why) = &host.outage {
-        let predicate = match why.code == Code::PoolLost.as_str() {
-            true => "has lost a pool",
-            false => "has lost a network",
-        };
-        found.push(of_host(&kinds::HOST_OUTAGE, host, predicate).reason(Some(why)));
+        found.push(of_host(&kinds::HOST_OUTAGE, host, of_outage(why).predicate).reason(Some(why)));
     }
     if let Some(link) = lost_link_name(host.lost_link()).filter(|_| host.is_reachable()) {
         found.push(of_host(
@@ -164,11 +162,12 @@ fn add_own(host: &Host, found: &mut Vec<Finding>) {
         found.push(of_host(&kinds::RELEASE_TOO_OLD, host, "has too old a program").detail(fault.message));
     }
     if host.quarantined_ms != 0 {
-        let finding = of_host(&kinds::HOST_QUARANTINED, host, "is quarantined").since(host.quarantined_ms);
-        found.push(finding.detail("it was lost three times within an hour, and accepts no new VMs"));
+        let finding =
+            of_host(&kinds::HOST_QUARANTINED, host, QUARANTINED.predicate).since(host.quarantined_ms);
+        found.push(finding.detail(format!("it {QUARANTINE_CAUSE}")));
     }
     if let Some(drain) = (host.drain.as_ref()).filter(|drain| drain.phase() == DrainPhase::Failed) {
-        let finding = of_host(&kinds::DRAIN_FAILED, host, "could not be drained");
+        let finding = of_host(&kinds::DRAIN_FAILED, host, DRAIN_FAILED.predicate);
         found.push(finding.reason(drain.reason.as_ref()).since(drain.changed_ms));
     }
 }
@@ -180,7 +179,7 @@ fn add_bmc(host: &Host, bmc: &Bmc, found: &mut Vec<Finding>) {
     if let Some(why) = &bmc.check_problem {
         found.push(of_host(&kinds::BMC_UNUSABLE, host, "has an unusable BMC").reason(Some(why)));
     }
-    if let Some(why) = &bmc.problem {
+    if let Some(why) = bmc.problem.as_ref().filter(|_| !host.is_reachable()) {
         found.push(of_host(&kinds::POWER_OFF_FAILED, host, "could not be powered off").reason(Some(why)));
     }
 }

@@ -157,25 +157,25 @@ kinds! {
     POOL_UNUSABLE = "pool_unusable", Warning, 60, Some("DroverPoolUnusable"), "droverpoolunusable" in "storage-alerts",
         "pools are unusable on some hosts", "check that the storage is mounted or reachable on these hosts";
 
-    // "ceph/FSID". A daemon is "osd/NUMBER" or "monitor/NAME", and the permit belongs to "host/NAME".
+    // "ceph/FSID/CODE", or "ceph/FSID" without an answer. A daemon is "osd/NUMBER" or "monitor/NAME", and the permit belongs to "host/NAME".
     CEPH_NO_ANSWER = "ceph_no_answer", Critical, 120, Some("DroverCephNoAnswer"), "drovercephnoanswer" in "storage-alerts",
         "Ceph clusters do not answer", "check that most monitors run";
     CEPH_ERROR = "ceph_error", Critical, 60, Some("DroverCephError"), "drovercepherror" in "storage-alerts",
-        "Ceph clusters have errors", "see `ctl ceph status`";
+        "Ceph checks report errors", "see `ctl ceph status`";
     CEPH_DISK_DOWN = "ceph_disk_down", Warning, 60, Some("DroverCephDiskDown"), "drovercephdiskdown" in "storage-alerts",
         "Ceph disks are down", "see `ctl ceph status`";
     CEPH_MONITOR_DOWN = "ceph_monitor_down", Warning, 60, Some("DroverCephMonitorDown"), "drovercephmonitordown" in "storage-alerts",
         "Ceph monitors are down", "see `ctl ceph status`";
     CEPH_DEGRADED = "ceph_degraded", Warning, 1800, Some("DroverCephDegraded"), "drovercephdegraded" in "storage-alerts",
-        "Ceph clusters are degraded", "see `ctl ceph status`";
+        "Ceph checks report reduced redundancy", "see `ctl ceph status`";
     CEPH_NEAR_FULL = "ceph_near_full", Warning, 600, Some("DroverCephNearFull"), "drovercephnearfull" in "storage-alerts",
-        "Ceph clusters are short of space", "see `ctl ceph status`";
+        "Ceph checks report a lack of space", "see `ctl ceph status`";
     CEPH_DRAIN_UNSAFE = "ceph_drain_unsafe", Warning, 60, Some("DroverCephDrainUnsafe"), "drovercephdrainunsafe" in "storage-alerts",
         "drained hosts are no longer safe to reboot", "see `ctl ceph status`";
     CEPH_PERMIT_HELD = "ceph_permit_held", Warning, 0, Some("DroverCephPermitHeld"), "drovercephpermitheld" in "storage-alerts",
         "hosts hold Ceph's maintenance permit for too long", "see `ctl ceph status`";
     CEPH_WARNING = "ceph_warning", Warning, 1800, None, "ceph-has-a-warning" in "storage-alerts",
-        "Ceph clusters have warnings", "see `ctl ceph status`";
+        "Ceph checks report warnings", "see `ctl ceph status`";
 
     // "store/NAME".
     BACKUP_STORE_FAILED = "backup_store_failed", Critical, 300, Some("DroverBackupStoreFailed"), "droverbackupstorefailed" in "storage-alerts",

@@ -9,6 +9,7 @@
 //! | `kinds` | the table of all kinds |
 //! | `finding` | the input and the output of a topic |
 //! | `cluster`, `hosts`, `vms`, `pools`, `ceph`, `backups` | the topics; pure |
+//! | `late_runs` | VMs that are down without a failure |
 //! | `causes` | which loss or maintenance explains a problem |
 //! | `successions` | which problem continues the harm of another |
 //! | `silences` | which silence covers a problem |
@@ -24,6 +25,7 @@ mod cluster;
 mod finding;
 mod hosts;
 mod kinds;
+mod late_runs;
 mod list;
 pub(crate) mod pools;
 mod silences;
@@ -36,6 +38,7 @@ pub(crate) mod vms;
 pub use self::board::ProblemBoard;
 pub(crate) use self::finding::{Controller, Sources};
 pub use self::kinds::{KINDS, ProblemKind, kind};
+pub use self::late_runs::TRANSITION_TIME;
 pub use self::list::ProblemList;
 pub(crate) use self::silences::Silences;
 pub(crate) use self::successions::VM_DOWN;

@@ -6,6 +6,9 @@ use std::iter::successors;
 use drover_proto::v1::Problem;
 use drover_state::State;
 
+use super::kinds::DOMAIN_LOST;
+use crate::host_facts::DOMAIN_KEYS;
+
 /// Maximum length of a chain of causes. A VM, its host and their rack are three.
 const CHAIN_MAX: usize = 8;
 
@@ -47,6 +50,22 @@ impl<'a> Silences<'a> {
     pub(crate) fn covers(&self, kind: &str, subject: &str) -> bool {
         self.find(kind, subject)
             .is_some_and(|problem| self.until_ms(problem).is_some())
+    }
+
+    /// Whether the loss of the host's rack, room or zone is silenced, even if that loss is not listed any more.
+    pub(crate) fn covers_domain_of(&self, host: &str) -> bool {
+        let labels = self.state.host(host).into_iter().flat_map(|host| &host.labels);
+        labels
+            .filter_map(|label| label.split_once('='))
+            .filter(|(key, _)| DOMAIN_KEYS.contains(key))
+            .any(|(key, value)| {
+                let loss = Problem {
+                    kind: DOMAIN_LOST.name.to_owned(),
+                    subject: format!("{key}/{value}"),
+                    ..Problem::default()
+                };
+                self.state.silenced_until(&loss, self.now_ms) > 0
+            })
     }
 
     fn cause_of<'b>(&'b self, problem: &'b Problem) -> Option<&'b Problem> {

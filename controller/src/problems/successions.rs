@@ -1,11 +1,13 @@
 //! A problem ends only when its harm has ended. Some problems hide others: a host that is down is not unreachable any more, and
 //! a VM that waits for a host is not on a lost one. The earlier problem is then *superseded*. It leaves the list, but its end is
-//! not reported while a successor is listed, and the successor is at least as severe.
+//! not reported while a successor is listed, and the successor is at least as severe. The problems of a renamed VM are
+//! superseded by those under its new name.
 
-use std::collections::BTreeMap;
+use std::cell::LazyCell;
+use std::collections::{BTreeMap, BTreeSet};
 
-use drover_proto::v1::Severity;
-use drover_state::State;
+use drover_proto::v1::{Event, Severity, Vm};
+use drover_state::{State, uuid_of};
 
 use super::finding::{Finding, Key};
 use super::kinds::{self, ProblemKind};
@@ -46,8 +48,8 @@ const CEPH_TROUBLE: &[ProblemKind] = &[
 ];
 
 /// Each kind on the left is superseded by each kind on the right, for the same subject. A real improvement, such as from
-/// `failover_impossible` to `failover_at_risk`, has no row.
-const SUCCESSIONS: &[(&[ProblemKind], &[ProblemKind])] = &[
+/// `failover_impossible` to `failover_at_risk`, has no row. `deploy/prometheus/alerts.yml` repeats the rows.
+pub(super) const SUCCESSIONS: &[(&[ProblemKind], &[ProblemKind])] = &[
     (VM_DOWN, VM_DOWN),
     (HOST_LOST, HOST_LOST),
     (REPORTED_BY_MACHINE, HOST_LOST),
@@ -64,8 +66,34 @@ const SUCCESSIONS: &[(&[ProblemKind], &[ProblemKind])] = &[
     (&[kinds::BACKUP_MAINTENANCE_FAILED], &[kinds::BACKUP_DAMAGED]),
 ];
 
-/// The listed and the superseded problems that have a part in a succession, and whether each is critical.
-pub(super) type Open = BTreeMap<Key, bool>;
+/// The listed and the superseded problems that can have a successor.
+pub(super) type Open = BTreeMap<Key, Harm>;
+
+/// What the successors of a problem inherit.
+#[derive(Clone, Debug, Default)]
+pub(super) struct Harm {
+    is_critical: bool,
+    /// The UUID of the subject. Empty if that is not a VM, or has none.
+    vm_uuid: String,
+}
+
+impl Harm {
+    /// The present name of `subject`, which differs after a VM was renamed.
+    fn present_subject(&self, state: &State, subject: &str) -> String {
+        vm_with_uuid(state, &self.vm_uuid).map_or_else(|| subject.to_owned(), vm_subject)
+    }
+}
+
+fn vm_with_uuid<'a>(state: &'a State, uuid: &str) -> Option<&'a Vm> {
+    if uuid.is_empty() {
+        return None;
+    }
+    state.vm_with_uuid(uuid)
+}
+
+fn vm_subject(vm: &Vm) -> String {
+    format!("vm/{}", vm.spec.as_ref().map_or("", |spec| spec.name.as_str()))
+}
 
 fn has_kind(kinds: &[ProblemKind], name: &str) -> bool {
     kinds.iter().any(|kind| kind.name == name)
@@ -84,47 +112,102 @@ fn is_successor(name: &str) -> bool {
 
 /// Adds the problems whose end the targets have not got. Only a new leader needs them, because some have ended already.
 pub(super) fn add_announced(state: &State, open: &mut Open) {
+    let renames = LazyCell::new(|| last_renames(state));
     for announced in &state.notices().current {
         if let Some(item) = &announced.item
             && let Some(kind) = kinds::kind(&item.kind)
         {
-            *open.entry((kind.name, item.subject.clone())).or_default() |= item.critical;
+            let harm = open.entry((kind.name, item.subject.clone())).or_default();
+            harm.is_critical |= item.critical;
+            if let Some(name) = item.subject.strip_prefix("vm/")
+                && harm.vm_uuid.is_empty()
+            {
+                let uuid = match renames.get(item.subject.as_str()) {
+                    Some(rename) if rename.time_ms >= item.since_ms => rename.vm_uuid.as_str(),
+                    _ => state.vm(name).map_or("", uuid_of),
+                };
+                uuid.clone_into(&mut harm.vm_uuid);
+            }
+        }
+    }
+}
+
+/// The last event `vm.renamed` of each subject.
+fn last_renames(state: &State) -> BTreeMap<&str, &Event> {
+    let events = state.events_after(0, usize::MAX);
+    let renames = events.filter(|event| event.kind == "vm.renamed");
+    renames.map(|event| (event.subject.as_str(), event)).collect()
+}
+
+/// Adds the critical problems of the VMs that have neither worked nor been stopped since. Only the events tell a new leader
+/// about those that no target has got.
+pub(super) fn add_from_events(state: &State, open: &mut Open) {
+    let mut unresolved = BTreeMap::new();
+    for event in state.events_after(0, usize::MAX) {
+        let vm = match event.vm_uuid.as_str() {
+            "" => event.subject.as_str(),
+            uuid => uuid,
+        };
+        match event.kind.as_str() {
+            "vm.unknown" => unresolved.insert(vm, (kinds::VM_UNKNOWN.name, event)),
+            "vm.unresponsive" => unresolved.insert(vm, (kinds::VM_UNRESPONSIVE.name, event)),
+            "vm.running" | "vm.resumed" | "vm.responsive" | "vm.adopted" | "vm.stop" | "vm.stopped"
+            | "vm.start_cancelled" | "vm.deleted" => unresolved.remove(vm),
+            _ => None,
+        };
+    }
+    for (kind, event) in unresolved.into_values() {
+        if vm_with_uuid(state, &event.vm_uuid).is_some() || state.vm_of_event(event).is_some() {
+            let harm = Harm {
+                is_critical: true,
+                vm_uuid: event.vm_uuid.clone(),
+            };
+            open.insert((kind, event.subject.clone()), harm);
         }
     }
 }
 
 /// Continues the problems that were `open` in the previous pass. Raises and adds findings, and returns what is open now.
 pub(super) fn follow(state: &State, open: Open, found: &mut BTreeMap<Key, Finding>) -> Open {
-    for key in open.keys().filter(|(name, _)| has_kind(VM_DOWN, name)) {
-        if !successors(key).iter().any(|later| found.contains_key(later))
+    for ((name, subject), harm) in open.iter().filter(|((name, _), _)| has_kind(VM_DOWN, name)) {
+        let key = (*name, harm.present_subject(state, subject));
+        if !successors(&key).iter().any(|later| found.contains_key(later))
             && let Some(finding) = vms::still_down(state, &key.1)
         {
-            found.insert((finding.kind.name, key.1.clone()), finding);
+            found.insert((finding.kind.name, key.1), finding);
         }
     }
     let mut still_open = Open::new();
-    for (key, is_critical) in open {
-        let heirs = if !found.contains_key(&key) {
-            successors(&key)
-        } else if is_successor(key.0) {
-            // It keeps a severity that it has inherited.
-            vec![key.clone()]
-        } else {
-            continue;
-        };
-        for heir in heirs {
-            let Some(finding) = found.get_mut(&heir) else {
+    for (key, harm) in open {
+        // The findings of the scan keep a VM's former name for a while.
+        for subject in BTreeSet::from([key.1.clone(), harm.present_subject(state, &key.1)]) {
+            let own = (key.0, subject);
+            let heirs = if !found.contains_key(&own) {
+                successors(&own)
+            } else if is_successor(key.0) || own != key {
+                // It keeps a severity that it has inherited.
+                vec![own]
+            } else {
                 continue;
             };
-            if is_critical {
-                finding.severity = Severity::Critical;
+            for heir in heirs {
+                let Some(finding) = found.get_mut(&heir) else {
+                    continue;
+                };
+                if harm.is_critical {
+                    finding.severity = Severity::Critical;
+                }
+                still_open.insert(key.clone(), harm.clone());
             }
-            still_open.insert(key.clone(), is_critical);
         }
     }
     for (key, finding) in found.iter() {
-        if is_successor(key.0) || !successors(key).is_empty() {
-            still_open.insert(key.clone(), finding.severity == Severity::Critical);
+        if finding.vm_uuid.is_some() || is_successor(key.0) || !successors(key).is_empty() {
+            let harm = Harm {
+                is_critical: finding.severity == Severity::Critical,
+                vm_uuid: finding.vm_uuid.clone().unwrap_or_default(),
+            };
+            still_open.insert(key.clone(), harm);
         }
     }
     still_open

@@ -1,5 +1,7 @@
 //! Tests of the list, with states that real commands have made.
 
+mod ceph;
+mod late_runs;
 mod successions;
 
 use std::sync::Arc;
@@ -187,7 +189,7 @@ fn a_dead_host_explains_its_vms_controller_and_disks() {
         ("vm_unknown", "vm/web"),
         ("controller_unreachable", "controller/c1"),
         ("ceph_disk_down", "osd/0"),
-        ("ceph_degraded", "ceph/f1"),
+        ("ceph_degraded", "ceph/f1/copies_missing"),
     ] {
         let effect = leader.problem(kind, subject);
         assert_eq!(
@@ -263,13 +265,15 @@ fn maintenance_does_not_hide_a_second_failure() {
     leader.lose_disks(&["host1", "host2"]);
     assert_eq!(
         leader.unplanned(),
-        ["ceph_disk_down osd/1", "ceph_degraded ceph/f1"]
+        ["ceph_disk_down osd/1", "ceph_degraded ceph/f1/copies_missing"]
     );
 
     leader.lose("host2");
     assert_eq!(leader.unplanned()[0], "host_down host/host2");
     assert_eq!(
-        leader.problem("ceph_degraded", "ceph/f1").caused_by,
+        leader
+            .problem("ceph_degraded", "ceph/f1/copies_missing")
+            .caused_by,
         "host_down host/host2"
     );
 }
@@ -304,7 +308,7 @@ fn a_cordon_does_not_explain_earlier_problems() {
         [
             "host_down host/host2",
             "ceph_disk_down osd/0",
-            "ceph_degraded ceph/f1"
+            "ceph_degraded ceph/f1/copies_missing"
         ]
     );
 }

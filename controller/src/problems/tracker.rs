@@ -9,6 +9,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use drover_failpoints::seeded_bug;
 use drover_proto::text::Text;
 use drover_proto::v1::Problem;
 use drover_state::State;
@@ -20,7 +21,7 @@ use super::kinds::{self, KINDS, ProblemKind};
 use super::list::{ProblemList, VmProblem};
 use super::silences::Silences;
 use super::successions::{self, Open};
-use super::{backups, ceph, cluster, hosts, pools, vms};
+use super::{backups, ceph, cluster, hosts, late_runs, pools, vms};
 
 /// Maximum number of listed problems of one kind. It lets every host be listed.
 pub(super) const PER_KIND_MAX: usize = HOSTS_MAX;
@@ -146,7 +147,8 @@ impl Tracker {
         ));
         found.extend(hosts::full_connection_tables(sources));
         found.extend(vms::find(state, previous_ms, sources.now_ms));
-        found.extend(ceph::find(&sources.ceph));
+        found.extend(late_runs::frozen(state, sources));
+        found.extend(ceph::find(state, &sources.ceph));
         found.extend(backups::find(state, sources.now_ms));
         found.extend(scan.findings.iter().cloned());
 
@@ -160,8 +162,20 @@ impl Tracker {
             unknown_kinds.extend(SUSPENDED_KINDS.iter().map(|kind| kind.name));
         }
 
+        if !has_memory {
+            successions::add_from_events(state, &mut open);
+        }
         if is_warming_up || !has_memory {
             successions::add_announced(state, &mut open);
+        }
+        if seeded_bug("successions-forgotten") {
+            open.clear();
+        }
+        if seeded_bug("failed-vms-unlisted") {
+            found.retain(|finding| finding.kind.name != kinds::VM_FAILED.name);
+        }
+        for key in late_runs::overdue(state, sources.now_ms, sources.leads && !has_memory) {
+            open.entry(key).or_default();
         }
         let mut found = merged(found);
         let open = successions::follow(state, open, &mut found);
@@ -179,6 +193,9 @@ impl Tracker {
             if state.announced(kind, subject).is_none() {
                 subjects.insert(String::new());
             }
+        }
+        for (kind, subject) in ceph::superseded(state, &list.problems) {
+            list.superseded.entry(kind).or_default().insert(subject);
         }
         add_silences(state, &mut list.problems, sources.now_ms);
         let list = Arc::new(list);

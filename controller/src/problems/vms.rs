@@ -1,24 +1,14 @@
 //! Problems of VMs and their disks. Titles and remedies name no other object, because teams read them.
 
+use drover_proto::text;
 use drover_proto::text::Text;
-use drover_proto::v1::{Obstacle, Vm, VmDevice, VmState};
-use drover_proto::{Code, text};
+use drover_proto::v1::{Obstacle, Vm, VmState};
 use drover_state::limits::{CRASH_LOOP_RESTARTS, HEALTHY_MS};
-use drover_state::{State, firewall_problem, has_disk_problem, host_of, occupies};
+use drover_state::{State, firewall_problem, host_of, occupies};
 
 use super::finding::{Finding, Origin, has_outage, host_subject, reference};
 use super::kinds;
-
-/// Whether the VM's VMM does not answer its agent.
-pub(crate) fn is_unresponsive(vm: &Vm) -> bool {
-    (vm.reason.as_ref()).is_some_and(|why| why.code == Code::VmmUnresponsive.as_str())
-}
-
-/// The disks that the guest waits for, or that may have lost writes.
-pub(crate) fn troubled_disks(vm: &Vm) -> impl Iterator<Item = &VmDevice> {
-    let devices = vm.devices.iter().flat_map(|devices| &devices.devices);
-    devices.filter(|device| has_disk_problem(device))
-}
+use crate::status::vms::{DISK_TROUBLE, UNRESPONSIVE, is_unresponsive, troubled_disks};
 
 /// The problems that the state's indexes lead to. `previous_ms` is the time of the previous search, or 0.
 pub(super) fn find(state: &State, previous_ms: u64, now_ms: u64) -> Vec<Finding> {
@@ -92,12 +82,12 @@ fn add_troubles_of_run(state: &State, vm: &Vm, found: &mut Vec<Finding>) {
         false => Origin::Hosts(vec![host.to_owned()]),
     };
     if is_unresponsive(vm) {
-        let finding = Finding::of_vm(&kinds::VM_UNRESPONSIVE, vm, "does not respond");
+        let finding = Finding::of_vm(&kinds::VM_UNRESPONSIVE, vm, UNRESPONSIVE.predicate);
         found.push(finding.reason(vm.reason.as_ref()).origin(origin.clone()));
     }
     for disk in troubled_disks(vm) {
         let finding =
-            Finding::of_vm(&kinds::DISK_TROUBLE, vm, "has disk trouble").reason(disk.reason.as_ref());
+            Finding::of_vm(&kinds::DISK_TROUBLE, vm, DISK_TROUBLE.predicate).reason(disk.reason.as_ref());
         let detail = text!["volume ", &disk.volume, ": ", &finding.detail];
         found.push(finding.detail(detail).origin(origin.clone()));
     }

@@ -8,7 +8,7 @@ use drover_proto::v1::{
     MigrateVmRequest, Migration, MoveVmRequest, PostcopyMigrationRequest, WatchMigrationRequest,
 };
 use drover_views::requests::MigrationRequest;
-use drover_views::{DryRunView, MigrationView, OperationView};
+use drover_views::{Compression, DryRunView, MigrationView, OperationView};
 use serde::{Deserialize, Serialize};
 use utoipa::{IntoParams, ToSchema};
 use utoipa_axum::router::OpenApiRouter;
@@ -161,6 +161,22 @@ list_query! { ForecastQuery of "forecasts" {
     to: Option<String>,
     /// Name of the pool into which the volumes would move.
     pool: Option<String>,
+    /// Limit of the blackout, in milliseconds. Default: the migration policy.
+    max_downtime_ms: Option<u32>,
+    /// Deadline of the migration, in milliseconds. Default: no limit.
+    deadline_ms: Option<u64>,
+    /// Bandwidth limit, in MiB per second; 0 means no limit. Default: the migration policy.
+    bandwidth_mib_s: Option<u64>,
+    /// Number of TCP streams for pages. Default: chosen by the source.
+    streams: Option<u32>,
+    /// Whether pages would be sent unencrypted. Default: false.
+    plaintext: Option<bool>,
+    /// Compression of the pages.
+    compression: Option<Compression>,
+    /// Maximum throttle, in percent of each vCPU's time; 0 forbids throttling. Default: the migration policy.
+    max_throttle_percent: Option<u32>,
+    /// Whether the migration may switch to post-copy. Default: the migration policy.
+    allow_postcopy: Option<bool>,
 } }
 
 /// A single dry run if the request names a target host; otherwise a page with one for each other host.
@@ -174,17 +190,16 @@ enum Forecasts {
 /// Check whether a VM can migrate, and estimate duration and blackout
 ///
 /// The VM is not migrated; its memory writes are measured for a second per host. Without `to`, the response has a dry run
-/// for each other host, at most five in a page.
+/// for each other host, at most five in a page. The options are those of `POST /migrations`.
 #[utoipa::path(get, path = "/vms/{vm}/forecast", params(ForecastQuery), responses((status = 200, body = Forecasts)))]
 async fn forecast_migration(
     call: Call,
     At(vm): At<String>,
     Params(query): Params<ForecastQuery>,
 ) -> Answer<Forecasts> {
-    let pool = query.pool.clone().unwrap_or_default();
-    if let Some(to) = query.to {
+    if let Some(to) = query.to.clone() {
         return Ok(Json(Forecasts::One(Box::new(
-            forecast(&call, &vm, to, &pool).await?,
+            forecast(&call, &vm, to, &query).await?,
         ))));
     }
     let request = ExplainPlacementRequest { vm: vm.clone() };
@@ -199,7 +214,7 @@ async fn forecast_migration(
     let hosts = part.of(others.collect(), name, |fit| fit.host)?;
     let mut items = Vec::new();
     for host in hosts.items {
-        items.push(forecast(&call, &vm, host, &pool).await?);
+        items.push(forecast(&call, &vm, host, &query).await?);
     }
     Ok(Json(Forecasts::Each(Page {
         items,
@@ -207,13 +222,22 @@ async fn forecast_migration(
     })))
 }
 
-async fn forecast(call: &Call, vm: &str, to: String, pool: &str) -> Result<DryRunView, RestError> {
-    let request = MigrateVmRequest {
+async fn forecast(call: &Call, vm: &str, to: String, query: &ForecastQuery) -> Result<DryRunView, RestError> {
+    let request = MigrateVmRequest::from(MigrationRequest {
         vm: vm.to_owned(),
-        to,
-        pool: pool.to_owned(),
-        ..MigrateVmRequest::default()
-    };
+        to: Some(to),
+        pool: query.pool.clone(),
+        upgrade: false,
+        max_downtime_ms: query.max_downtime_ms,
+        deadline_ms: query.deadline_ms,
+        bandwidth_mib_s: query.bandwidth_mib_s,
+        streams: query.streams,
+        plaintext: query.plaintext.unwrap_or_default(),
+        compression: query.compression.unwrap_or_default(),
+        max_throttle_percent: query.max_throttle_percent,
+        allow_postcopy: query.allow_postcopy,
+        balancing: false,
+    });
     Ok(message(call.api.forecast_migration(call.with(request)))
         .await?
         .into())

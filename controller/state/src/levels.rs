@@ -386,8 +386,20 @@ pub const LINK_RATES: u32 = 5;
 /// A notification target that is saved without a change keeps its position, and so gets no open problem again.
 pub const UNCHANGED_TARGETS: u32 = 5;
 
+/// Each of Ceph's health checks is a problem of its own.
+pub const CEPH_CHECK_PROBLEMS: u32 = 5;
+
 /// Audit records have the old and new values.
 pub const AUDIT_VALUES: u32 = 5;
+
+/// A host that is down records the confirmation that it is off.
+pub const CONFIRMED_OFF: u32 = 5;
+
+/// The next start of a stopped VM prefers the host to which it was moved.
+pub const NEXT_HOSTS: u32 = 5;
+
+/// A refused BMC login is recorded before it is a problem. A failed switch-off is repeated when the login works again.
+pub const BMC_RETRIES: u32 = 5;
 
 /// The level that a controller needs to apply the command: the highest of its kind, its fields and their values.
 pub fn level_of(kind: &Kind) -> u32 {

@@ -2,15 +2,21 @@
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
+use std::time::Duration;
 
 use crate::support::callers::{agent, beat, create, desired, fault, host_spec, report, user};
 use crate::support::{Cluster, soon, until, usual};
+use axum::{Json, Router};
 use drover_capabilities::{Capability, require};
 use drover_controller::bmc::{Bmc as _, Power, Redfish};
 use drover_pki::{IdentityKind, IssuedCert};
 use drover_proto::Code;
 use drover_proto::v1::{self, VmState};
+use serde_json::json;
+use tokio::net::TcpListener;
 use tokio::process::Child;
+use tokio::sync::watch;
+use tokio::time::{sleep, timeout};
 
 const SUSHY: &str = "sushy-tools==2.2.0";
 
@@ -90,29 +96,16 @@ async fn join(cluster: &Cluster, host: &str) {
     agent(cluster, 0, host).register_host(request).await.unwrap();
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn lost_host_is_powered_off_before_a_vm_with_a_folder_disk_fails_over() {
-    if !require(&[Capability::Python]) {
-        return;
-    }
-    let programs = emulator();
-    let cluster = Cluster::start(1, &usual()).await;
-    cluster.leader().await;
-    let folder = tempfile::tempdir().unwrap();
-    let bmc = start(
-        &programs,
-        folder.path(),
-        cluster.files.ca.issue(IdentityKind::Controller, "bmc").unwrap(),
-    )
-    .await;
-    let mut admin = user(&cluster, 0);
+/// Runs a highly available VM with a folder disk on host1. The loss of that host needs a prompt power cut.
+async fn run_writer(cluster: &Cluster) {
+    let mut admin = user(cluster, 0);
     until("all is in use", || {
         (cluster.node(0).read(drover_state::State::feature_level) > 0).then_some(())
     })
     .await;
-    join(&cluster, "host1").await;
+    join(cluster, "host1").await;
     // A pool that two hosts have is shared, so the VM gets a lease.
-    join(&cluster, "host2").await;
+    join(cluster, "host2").await;
     let volume = Some(v1::Volume {
         name: "data".into(),
         size_bytes: 1 << 20,
@@ -133,9 +126,29 @@ async fn lost_host_is_powered_off_before_a_vm_with_a_folder_disk_fails_over() {
         ..Default::default()
     });
     admin.create_vm(vm).await.unwrap();
-    let (mut host1, mut host2) = (agent(&cluster, 0, "host1"), agent(&cluster, 0, "host2"));
+    let mut host1 = agent(cluster, 0, "host1");
     desired(&mut host1, "host1", |desired| !desired.vms.is_empty()).await;
     assert!(report(&mut host1, "host1", "writer", 1, VmState::Running).await);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn lost_host_is_powered_off_before_a_vm_with_a_folder_disk_fails_over() {
+    if !require(&[Capability::Python]) {
+        return;
+    }
+    let programs = emulator();
+    let cluster = Cluster::start(1, &usual()).await;
+    cluster.leader().await;
+    let folder = tempfile::tempdir().unwrap();
+    let bmc = start(
+        &programs,
+        folder.path(),
+        cluster.files.ca.issue(IdentityKind::Controller, "bmc").unwrap(),
+    )
+    .await;
+    let mut admin = user(&cluster, 0);
+    run_writer(&cluster).await;
+    let (mut host1, mut host2) = (agent(&cluster, 0, "host1"), agent(&cluster, 0, "host2"));
 
     let right = v1::SetHostBmcRequest {
         name: "host1".into(),
@@ -183,7 +196,7 @@ async fn lost_host_is_powered_off_before_a_vm_with_a_folder_disk_fails_over() {
             if drover_state::host_of(&vm) == "host2" {
                 break;
             }
-            tokio::time::sleep(std::time::Duration::from_millis(100)).await;
+            sleep(Duration::from_millis(100)).await;
         }
     })
     .await;
@@ -203,8 +216,54 @@ async fn lost_host_is_powered_off_before_a_vm_with_a_folder_disk_fails_over() {
     let redfish = Redfish::new(&bmc.url, "root", "calvin", &bmc.shown.cert_pem).unwrap();
     soon("it is on again", async {
         while redfish.power().await.unwrap() == Power::Off {
-            tokio::time::sleep(std::time::Duration::from_millis(100)).await;
+            sleep(Duration::from_millis(100)).await;
         }
     })
     .await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn host_that_registers_during_a_slow_reading_is_not_switched_off() {
+    let cluster = Cluster::start(1, &usual()).await;
+    cluster.leader().await;
+    run_writer(&cluster).await;
+    let (is_asked, may_answer) = (watch::Sender::new(false), watch::Sender::new(false));
+    let (node, asked, answers) = (cluster.node(0).clone(), is_asked.clone(), may_answer.subscribe());
+    let system = move || {
+        let is_down = node.read(|state| !state.host_is_up("host1"));
+        let (asked, mut answers) = (asked.clone(), answers.clone());
+        async move {
+            if is_down {
+                asked.send_replace(true);
+                let _ = answers.wait_for(|may| *may).await;
+            }
+            Json(json!({"PowerState": "On", "Actions": {"#ComputerSystem.Reset": {"target": "/reset"}}}))
+        }
+    };
+    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let bmc = v1::SetHostBmcRequest {
+        name: "host1".into(),
+        url: format!("http://{}/redfish/v1/Systems/1", listener.local_addr().unwrap()),
+        ..Default::default()
+    };
+    let router: Router = Router::new().fallback(system);
+    tokio::spawn(axum::serve(listener, router).into_future());
+    let (mut host1, mut host2) = (agent(&cluster, 0, "host1"), agent(&cluster, 0, "host2"));
+    beat(&mut host1, "host1").await;
+    user(&cluster, 0).set_host_bmc(bmc).await.unwrap();
+    soon("the BMC of the lost host is asked", async {
+        while !*is_asked.borrow() {
+            beat(&mut host2, "host2").await;
+            sleep(Duration::from_millis(100)).await;
+        }
+    })
+    .await;
+
+    join(&cluster, "host1").await;
+    may_answer.send_replace(true);
+    let is_ordered = |state: &drover_state::State| state.host("host1").unwrap().bmc.as_ref().unwrap().ordered;
+    let order = until("the order", || cluster.node(0).read(is_ordered).then_some(()));
+    assert!(timeout(Duration::from_secs(1), order).await.is_err());
+    beat(&mut host1, "host1").await;
+    assert!(cluster.node(0).read(|state| state.host_is_up("host1")));
 }

@@ -59,4 +59,15 @@ async fn a_dead_host_is_listed_until_the_last_controller_reports_the_lost_quorum
     let list = listing(&cluster, follower, false, "no_quorum").await;
     assert!(list.problems.iter().any(|problem| problem.kind == "host_down"));
     assert_ne!(list.incomplete, "");
+    let request = v1::GetClusterRequest {
+        allow_stale: true,
+        with_spare: false,
+    };
+    let status = user(&cluster, follower)
+        .get_cluster(request)
+        .await
+        .unwrap()
+        .into_inner();
+    assert_eq!(status.leader, "");
+    assert!(status.members.iter().all(|member| member.role != "leader"));
 }

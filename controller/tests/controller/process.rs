@@ -9,13 +9,13 @@ use std::sync::mpsc::{Receiver, RecvTimeoutError, channel};
 use std::thread;
 use std::time::{Duration, Instant};
 
-use crate::support::callers::{beat, channel_to, credentials_by, half_a_call, register};
+use crate::support::callers::{beat, channel_to, create, credentials_by, half_a_call, register};
 use crate::support::{Files, PATIENCE, patient, soon};
 use drover_capabilities::{Capability, require};
 use drover_pki::IdentityKind;
 use drover_proto::v1::controller_client::ControllerClient;
 use drover_proto::v1::fleet_client::FleetClient;
-use drover_proto::v1::{HostState, ListEventsRequest, ListHostsRequest, ListProblemsRequest};
+use drover_proto::v1::{CloudInit, HostState, ListEventsRequest, ListHostsRequest, ListProblemsRequest};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use tokio::task::JoinSet;
@@ -56,6 +56,15 @@ impl Process {
             .arg(data)
             .arg(PROGRAM);
         Self::run(command, config)
+    }
+
+    /// Fills the disk of [`Self::start_on_small_disk`], and returns the file that takes its space.
+    fn fill_disk(&self, data: &Path) -> std::fs::File {
+        self.await_start();
+        let path = format!("/proc/{}/root{}/filler", self.child.id(), data.display());
+        let mut filler = std::fs::File::create(path).unwrap();
+        std::io::copy(&mut std::io::repeat(0), &mut filler).unwrap_err();
+        filler
     }
 
     /// Starts a controller with its pause points in the folder `points`, and waits until it listens.
@@ -190,10 +199,7 @@ async fn the_leader_lists_the_full_disks_of_all_controllers() {
     let processes: Vec<_> = (0..3).map(start).collect();
     let leader = next_leader(&processes);
     for (at, process) in processes.iter().flatten().enumerate() {
-        process.await_start();
-        let path = format!("/proc/{}/root{}/filler", process.child.id(), data(at).display());
-        let mut filler = std::fs::File::create(path).unwrap();
-        std::io::copy(&mut std::io::repeat(0), &mut filler).unwrap_err();
+        let filler = process.fill_disk(&data(at));
         // Leave 1 MiB, so that the controller keeps running.
         filler
             .set_len(filler.metadata().unwrap().len() - (1 << 20))
@@ -216,6 +222,49 @@ async fn the_leader_lists_the_full_disks_of_all_controllers() {
         }
     })
     .await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_controller_with_a_full_disk_exits_and_says_so() {
+    if !require(&[Capability::Namespaces]) {
+        return;
+    }
+    let (files, listeners) = Files::new(1, &patient()).await;
+    drop(listeners);
+    let data = files.config(0).data_dir;
+    let processes = [Some(Process::start_on_small_disk(&files.config_file(0), &data))];
+    next_leader(&processes);
+    let [process] = processes;
+    let mut process = process.unwrap();
+    process.fill_disk(&data);
+    let credentials = credentials_by(&files, IdentityKind::User, "admin");
+    let mut admin = ControllerClient::new(channel_to(&files, 0, &credentials));
+    // The write-ahead log has preallocated 4 MiB. Requests fill it whether or not the cluster accepts them.
+    let mut request = create("vm1");
+    request.request_id.clear();
+    request.spec.as_mut().unwrap().cloud_init = Some(CloudInit {
+        user_data: format!("#cloud-config\n#{}\n", "x".repeat(16_000)).into(),
+        ..CloudInit::default()
+    });
+    soon("the exit", async {
+        let mut number = 0_u32;
+        while process.child.try_wait().unwrap().is_none() {
+            number += 1;
+            let mut request = request.clone();
+            request.spec.as_mut().unwrap().name = format!("vm{number}");
+            let _ = admin.create_vm(request).await;
+        }
+    })
+    .await;
+    let (status, said) = process.end();
+    assert_eq!(status.code(), Some(1), "{said}");
+    let mut lines = said
+        .lines()
+        .filter(|line| line.starts_with("drover-controller: "));
+    assert!(
+        lines.any(|line| line.contains("the disk of data_dir is full")),
+        "{said}"
+    );
 }
 
 /// Starts 1,000 calls that each send only part of their message.

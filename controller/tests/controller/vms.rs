@@ -88,6 +88,35 @@ async fn the_next_leader_completes_a_restart() {
     .await;
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn changes_and_reads_agree_on_the_status_of_a_guest_that_ignores_its_shutdown() {
+    let (cluster, leader) = start().await;
+    let follower = (leader + 1) % 3;
+    let (mut admin, mut host1) = (user(&cluster, follower), agent(&cluster, follower, "host1"));
+    admin.create_vm(create("vm1")).await.unwrap();
+    desired(&mut host1, "host1", |desired| !desired.vms.is_empty()).await;
+    assert!(report(&mut host1, "host1", "vm1", 1, VmState::Running).await);
+    let request = v1::ShutdownVmRequest {
+        name: "vm1".into(),
+        ..Default::default()
+    };
+    let status = admin.shutdown_vm(request).await.unwrap().into_inner().status;
+    assert_eq!(status.as_ref().unwrap().conditions, ["shutting_down"]);
+
+    let request = v1::GetVmRequest {
+        name: "vm1".into(),
+        ..Default::default()
+    };
+    assert_eq!(admin.get_vm(request).await.unwrap().into_inner().status, status);
+    let listed = admin.list_vms(v1::ListVmsRequest::default()).await.unwrap();
+    assert_eq!(listed.into_inner().vms[0].status, status);
+    let listed = admin.list_hosts(v1::ListHostsRequest::default()).await.unwrap();
+    assert_eq!(
+        listed.into_inner().hosts[0].status.as_ref().unwrap().summary,
+        "up"
+    );
+}
+
 /// An older leader would attach the device without its limits.
 #[cfg(feature = "chaos")]
 #[tokio::test(flavor = "multi_thread")]

@@ -77,7 +77,7 @@ async function migration(page: Page): Promise<void> {
   await expect(page.getByText(/s blackout/)).toHaveCount(2);
   await picture(page, "migrate");
   await click(page, `Migrate to ${target}`);
-  await expect(page.getByText(`shop runs on ${target}`)).toBeVisible();
+  await expect(page.getByText(`shop was migrated to ${target}`)).toBeVisible();
   await expect(page.getByRole("region", { name: "Blackout" })).toBeVisible();
   await picture(page, "migration");
   await picture(page, "console", WINDOW.height);

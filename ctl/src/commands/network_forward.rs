@@ -176,7 +176,7 @@ impl Tabular for Row {
             at,
             self.id.clone(),
             format!("{}:{}", self.forward.vm, self.forward.vm_port),
-            self.forward.vm_address.as_deref().unwrap_or("-").to_owned(),
+            self.forward.vm_address.as_deref().unwrap_or("closed").to_owned(),
         ]
     }
 }

@@ -99,7 +99,7 @@ pub struct SettingsArgs {
     /// Also trust the certificates in this PEM file
     #[arg(long, value_name = "FILE")]
     ca: Option<PathBuf>,
-    /// Format of a webhook: json, slack or ntfy [new target: json]
+    /// Format of a webhook: json, slack, teams, discord or ntfy [new target: teams or discord by the URL, else json]
     #[arg(long, value_enum, hide_possible_values = true)]
     format: Option<NotifyFormat>,
     /// Lowest severity that is sent: warning or critical [new target: warning]

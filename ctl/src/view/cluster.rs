@@ -1,7 +1,8 @@
 //! Tables of the cluster and its controllers.
 
 use drover_views::{
-    AvailabilityView, ClusterView, MemberView, UndecidedHostView, VmsStayingDownView, WitnessView,
+    AvailabilityView, ClusterView, FailureToleranceView, MemberView, UndecidedHostView, VmsStayingDownView,
+    WitnessView,
 };
 
 use super::cell::{addresses, dash};
@@ -96,9 +97,8 @@ impl Detailed for ClusterView {
             fields.push(("restore", awaited.message.clone()));
         }
         if self.spare_known {
-            let all = || "the other hosts have the capacity for the VMs of the largest host".to_owned();
-            let spare = self.no_spare.as_ref().map_or_else(all, |why| why.message.clone());
-            fields.push(("spare", spare));
+            let FailureToleranceView { verdict, message } = &self.failure_tolerance;
+            fields.push(("spare", format!("{verdict}: {message}")));
         }
         fields.extend(labelled("stay down", staying_down_lines(&self.staying_down)));
         if let Some(why) = &self.no_failover {

@@ -2,7 +2,7 @@
 
 use drover_views::{HostCephView, HostState, HostUpdatesView, HostView, PoolView, VmmView};
 
-use super::cell::{addresses, dash, joined};
+use super::cell::{addresses, dash, joined, state_cell, status_rows};
 use crate::output::{Detailed, Tabular};
 use crate::units::instant;
 
@@ -88,18 +88,9 @@ impl Tabular for HostView {
     }
 
     fn row(&self) -> Vec<String> {
-        let mut state = vec![self.state.to_string()];
-        state.extend(self.fenced_ms.map(|_| "fencing".to_owned()));
-        state.extend(self.cordon.as_ref().map(|_| "cordoned".to_owned()));
-        state.extend(
-            self.problem
-                .iter()
-                .chain(&self.outage)
-                .map(|why| why.code.clone()),
-        );
         vec![
             self.name.clone(),
-            state.join(","),
+            state_cell(self.state.as_str(), &self.status),
             self.vms.to_string(),
             format!("{}/{}", self.used_vcpus, self.cpus),
             format!("{}/{}MiB", self.used_memory_mib, self.memory_mib),
@@ -117,13 +108,6 @@ impl Detailed for HostView {
             .iter()
             .map(|image| format!("{} ({})", image.name, image.kind))
             .collect();
-        let quarantine = self.quarantined_ms.map(|since| {
-            let since = instant(since);
-            format!(
-                "since {since}, the host was lost too often; `ctl host release {}` ends it",
-                self.name
-            )
-        });
         let mut fields = vec![("name", self.name.clone()), ("state", self.state.to_string())];
         fields.extend(self.unreachable.as_ref().map(|why| ("reason", why.line())));
         fields.extend(
@@ -132,7 +116,12 @@ impl Detailed for HostView {
         );
         fields.extend(self.problem.as_ref().map(|why| ("problem", why.line())));
         fields.extend(self.outage.as_ref().map(|why| ("outage", why.line())));
-        fields.extend(quarantine.map(|line| ("quarantine", line)));
+        let shown = [&self.unreachable, &self.problem, &self.outage];
+        fields.extend(status_rows(self.state.as_str(), &self.status, &shown));
+        fields.extend(
+            self.quarantined_ms
+                .map(|since| ("quarantine", format!("since {}", instant(since)))),
+        );
         let cordon = self.cordon.as_ref().map(|cordon| {
             let why = cordon
                 .reason

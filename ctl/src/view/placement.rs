@@ -19,11 +19,18 @@ impl Tabular for HostFitView {
             if self.unmet_preferences > 0 {
                 drawbacks.push(format!("{} preferences not met", self.unmet_preferences));
             }
+            let shown = |figure: String| {
+                if self.capacity_hidden {
+                    "-".to_owned()
+                } else {
+                    figure
+                }
+            };
             return vec![
                 self.host.clone(),
                 if self.best { "best" } else { "yes" }.to_owned(),
-                format!("{} %", self.memory_free_permille / 10),
-                self.vcpus_free.to_string(),
+                shown(format!("{} %", self.memory_free_permille / 10)),
+                shown(self.vcpus_free.to_string()),
                 drawbacks.join("; "),
             ];
         };
@@ -52,5 +59,22 @@ impl Tabular for BalanceMoveView {
             self.to.clone(),
             self.reason.clone(),
         ]
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use drover_proto::v1;
+
+    use super::*;
+
+    #[test]
+    fn hidden_capacity_is_not_shown_as_zero() {
+        let fit = HostFitView::from(v1::HostFit {
+            host: "host1".into(),
+            capacity_hidden: true,
+            ..v1::HostFit::default()
+        });
+        assert_eq!(fit.row(), ["host1", "yes", "-", "-", ""]);
     }
 }

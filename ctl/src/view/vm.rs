@@ -1,9 +1,8 @@
 //! VMs: the table, and one in full.
 
-use drover_proto::Code;
 use drover_views::VmView;
 
-use super::cell::dash;
+use super::cell::{dash, state_cell, status_rows};
 use crate::output::{Detailed, Tabular};
 use crate::units;
 
@@ -12,27 +11,6 @@ fn started(vm: &VmView) -> String {
     let because = vm.started_because.as_ref().map(|why| format!(", because {why}"));
     let when = vm.started_ms.map_or_else(|| dash(None), units::instant);
     when + &because.unwrap_or_default()
-}
-
-/// The state, with a deletion, restore or restart in progress.
-fn state_cell(vm: &VmView) -> String {
-    let code = vm.reason.as_ref().and_then(|why| Code::parse(&why.code));
-    let is_unreachable = matches!(code, Some(Code::HeardByWitnesses | Code::WitnessesMissing));
-    match (vm.deleting, vm.restarting) {
-        (true, _) if is_unreachable => format!("{},deleting,unreachable", vm.state),
-        (true, _) => format!("{},deleting", vm.state),
-        _ if is_unreachable => format!("{},unreachable", vm.state),
-        _ if vm.restoring.is_some() || vm.restoring_backup.is_some() => format!("{},restoring", vm.state),
-        (false, true) => format!("{},restarting", vm.state),
-        (false, false) => match vm
-            .reason
-            .as_ref()
-            .filter(|why| drover_views::impairs_guest(&why.code))
-        {
-            Some(why) => format!("{},{}", vm.state, why.code),
-            None => vm.state.to_string(),
-        },
-    }
 }
 
 impl Tabular for VmView {
@@ -54,8 +32,8 @@ impl Tabular for VmView {
     fn row(&self) -> Vec<String> {
         vec![
             self.name.clone(),
-            state_cell(self),
-            dash(self.placement.host.as_deref()),
+            state_cell(self.state.as_str(), &self.status),
+            dash(self.current_host().or(self.next_host.as_deref())),
             self.placement.epoch.to_string(),
             self.spec.vcpus.to_string(),
             format!("{} MiB", self.spec.memory_mib),
@@ -71,12 +49,13 @@ impl Detailed for VmView {
             ("name", self.name.clone()),
             ("uuid", dash(self.uuid.as_deref())),
             ("state", self.state.to_string()),
-            ("host", dash(self.placement.host.as_deref())),
+            ("host", dash(self.current_host().or(self.next_host.as_deref()))),
             ("epoch", self.placement.epoch.to_string()),
         ];
         if let Some(reason) = &self.reason {
             fields.push(("reason", reason.line()));
         }
+        fields.extend(status_rows(self.state.as_str(), &self.status, &[&self.reason]));
         fields.extend(
             self.next_start_ms
                 .map(|next| ("next restart", units::instant(next))),
@@ -118,17 +97,6 @@ mod tests {
     use drover_proto::v1;
 
     use super::*;
-
-    #[test]
-    fn a_deletion_does_not_hide_an_unreachable_host() {
-        let mut vm = VmView::from(v1::Vm {
-            state: v1::VmState::Stopping.into(),
-            reason: Some(drover_proto::ApiError::new(Code::HeardByWitnesses, "silent").to_reason()),
-            ..Default::default()
-        });
-        vm.deleting = true;
-        assert_eq!(state_cell(&vm), "stopping,deleting,unreachable");
-    }
 
     #[test]
     fn labels_are_shown_where_there_are_any() {

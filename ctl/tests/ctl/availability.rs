@@ -206,18 +206,8 @@ fn problems_of_a_host_that_is_up_are_shown() {
         outage: Some(ApiError::new(Code::PoolLost, "pool fast is lost").into()),
         ..host("host1")
     }];
-    assert_says(&fake, "host list", 0, "up,data_folder_unusable,pool_lost");
     assert_says(&fake, "host show host1", 0, "no space left");
     assert_says(&fake, "host show host1", 0, "pool fast is lost");
-}
-
-#[test]
-fn a_hung_vmm_is_shown_in_the_list() {
-    let fake = with_vm1(v1::Vm {
-        reason: Some(ApiError::new(Code::VmmUnresponsive, "no answer").into()),
-        ..vm("vm1", VmState::Running)
-    });
-    assert_says(&fake, "vm list", 0, "running,vmm_unresponsive");
 }
 
 #[test]

@@ -44,6 +44,7 @@ mod quota;
 mod screen;
 mod side_effects;
 mod snapshot;
+mod status;
 mod support;
 mod terminal;
 mod top;

@@ -86,7 +86,6 @@ fn a_restart_that_times_out_shows_the_reason() {
     let error = "vm1 to be restarted: it is running: the guest has not shut down";
     assert!(ended.code == Some(7) && ended.stderr.contains(error), "{ended:?}");
     assert_eq!(fake.state().restarts[0].force_after_ms, 5);
-    assert!(fake.run("vm list").stdout.contains(" running,restarting "));
 }
 
 #[test]

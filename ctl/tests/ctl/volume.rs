@@ -93,7 +93,7 @@ fn volumes_are_listed_with_the_vms_that_have_them() {
 fn a_vm_that_boots_from_a_disk_and_is_being_deleted_has_one_word_in_each_column() {
     let fake = Fake::start();
     let mut web = vm("web", v1::VmState::Running);
-    web.deleting = true;
+    web.status = crate::status::status("being deleted", &["deleting"], &[]);
     let spec = web.spec.as_mut().unwrap();
     spec.kernel.clear();
     spec.disks = vec![v1::VmDisk {

@@ -10,7 +10,7 @@
 //! `DROVER_SEEDED_BUG=<name>` enables one seeded bug; `cargo xtask test seeded-bugs` expects each to be caught.
 
 /// All seeded bugs.
-pub const SEEDED_BUGS: [&str; 51] = [
+pub const SEEDED_BUGS: [&str; 54] = [
     "no-final-dirty-pass",
     "resume-before-commit",
     "resume-on-lost-reply",
@@ -62,6 +62,9 @@ pub const SEEDED_BUGS: [&str; 51] = [
     "ceph-permit-kept",
     "maintenance-ignores-others",
     "maintenance-exceeds-parallel",
+    "failed-vms-unlisted",
+    "successions-forgotten",
+    "freezes-never-end",
 ];
 
 /// Whether the seeded bug `name` is enabled. Always `false` without the feature `chaos`.

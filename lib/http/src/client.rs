@@ -65,6 +65,32 @@ impl Client {
             .map_err(|_| HttpError::Timeout(time_max))?
     }
 
+    /// Like [`Client::fetch`], for a slow server: only the TCP connection or the proxy's tunnel must be open within `connect_max`.
+    ///
+    /// # Errors
+    /// There is no complete response of at most `bytes_max` bytes. Its status may be any.
+    pub async fn fetch_if_reachable(
+        &self,
+        url: &Url,
+        mut request: Request<Bytes>,
+        bytes_max: usize,
+        connect_max: Duration,
+        time_max: Duration,
+    ) -> Result<Response<Bytes>, HttpError> {
+        let proxy = self.address(url, &mut request)?;
+        let whole = async {
+            let silent = |_| HttpError::Connect(format!("no connection within {} s", connect_max.as_secs()));
+            let stream = timeout(connect_max, self.reach(url, proxy))
+                .await
+                .map_err(silent)??;
+            let mut sender = handshake(self.secure(url, stream).await?).await?;
+            read_body(exchange(&mut sender, request).await?, bytes_max).await
+        };
+        timeout(time_max, whole)
+            .await
+            .map_err(|_| HttpError::Timeout(time_max))?
+    }
+
     /// Like [`Client::fetch`], but returns when the head of the response has arrived. The caller limits time and size.
     ///
     /// # Errors
@@ -118,21 +144,27 @@ impl Client {
 
     /// A new connection for requests to the server of `url`.
     pub(crate) async fn open(&self, url: &Url, proxy: Option<Proxy>) -> Result<Stream, HttpError> {
+        self.secure(url, self.reach(url, proxy).await?).await
+    }
+
+    async fn reach(&self, url: &Url, proxy: Option<Proxy>) -> Result<Stream, HttpError> {
         let host = url.host_str().unwrap_or_default();
         let port = url.port_or_known_default().unwrap_or_default();
-        let mut stream = match proxy {
-            None => connect(host, port).await?,
-            Some(proxy) => {
-                let server = format!("{host}:{port}");
-                let opened = self.open_through(&proxy, &server, url).await;
-                let variable = proxy.variable;
-                opened.map_err(|problem| HttpError::Proxy { variable, problem })?
-            }
+        let Some(proxy) = proxy else {
+            return connect(host, port).await;
         };
-        if url.scheme() == "https" {
-            stream = encrypt(stream, host, self.tls()).await?;
+        let server = format!("{host}:{port}");
+        let opened = self.open_through(&proxy, &server, url).await;
+        let variable = proxy.variable;
+        opened.map_err(|problem| HttpError::Proxy { variable, problem })
+    }
+
+    /// Adds TLS if the URL asks for it.
+    async fn secure(&self, url: &Url, stream: Stream) -> Result<Stream, HttpError> {
+        if url.scheme() != "https" {
+            return Ok(stream);
         }
-        Ok(stream)
+        encrypt(stream, url.host_str().unwrap_or_default(), self.tls()).await
     }
 
     async fn open_through(&self, proxy: &Proxy, server: &str, url: &Url) -> Result<Stream, String> {

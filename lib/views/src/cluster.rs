@@ -6,7 +6,7 @@ use utoipa::ToSchema;
 
 use crate::availability::AvailabilityView;
 use crate::enums::view_enum;
-use crate::failover::VmsStayingDownView;
+use crate::failover::{FailureToleranceView, VmsStayingDownView};
 use crate::migration_policy::MigrationPolicyView;
 use crate::reason::ReasonView;
 use crate::wire::some;
@@ -30,6 +30,8 @@ pub struct ClusterView {
     pub settings: SettingsView,
     /// Placement policy.
     pub policy: PolicyView,
+    /// Whether the running VMs would restart after `policy.failures_to_tolerate` host failures (at least one).
+    pub failure_tolerance: FailureToleranceView,
     /// Reason why some VMs could not restart after `policy.failures_to_tolerate` host failures (at least one); null if
     /// all could, or if `spare_known` is false.
     pub no_spare: Option<ReasonView>,
@@ -183,7 +185,7 @@ view_enum! {
         Leader = "leader",
         /// The controller votes, and replicates the log.
         Follower = "follower",
-        /// The leader has no contact with the controller.
+        /// The leader has no contact with the controller, or it was the last leader and the answering controller has lost it.
         Unreachable = "unreachable",
         /// The controller copies the log and does not vote yet.
         Joining = "joining",
@@ -259,6 +261,7 @@ impl SettingsView {
 
 impl From<v1::Cluster> for ClusterView {
     fn from(cluster: v1::Cluster) -> Self {
+        let failure_tolerance = FailureToleranceView::from(&cluster);
         let settings = cluster.settings.unwrap_or_default();
         let migration_policy = MigrationPolicyView::from(settings.migration_policy.unwrap_or_default());
         let policy = cluster.policy.unwrap_or_default();
@@ -291,6 +294,7 @@ impl From<v1::Cluster> for ClusterView {
                 enforce: policy.enforce,
                 balance: policy.balance,
             },
+            failure_tolerance,
             no_spare: ReasonView::from_proto(cluster.no_spare),
             spare_known: cluster.spare_known,
             no_failover: ReasonView::from_proto(cluster.no_failover),

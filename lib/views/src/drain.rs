@@ -7,6 +7,7 @@ use utoipa::ToSchema;
 use crate::enums::view_enum;
 use crate::reason::ReasonView;
 use crate::side_effect::SideEffectView;
+use crate::text::prefixed;
 use crate::wire::some;
 
 /// A cordon: no new VMs are placed on the host.
@@ -77,7 +78,7 @@ pub struct DrainView {
     pub reason: Option<ReasonView>,
     /// VMs that were migrated, were shut down, or cannot be migrated, sorted by name.
     pub vms: Vec<DrainedVmView>,
-    /// In the phase `moving`: why VMs that are not stuck have not begun to migrate, with the remedies.
+    /// In the phase `moving`: what holds the drain up besides its stuck VMs, with the remedies.
     pub waits: Vec<ReasonView>,
     /// Whether the drain also moves the volumes and snapshots in pools that only this host has.
     pub with_data: bool,
@@ -97,14 +98,52 @@ pub struct DrainView {
     pub ceph_obstacle: Option<ReasonView>,
 }
 
+view_enum! {
+    /// How far a drain is with one VM.
+    DrainedVmStep {
+        /// The VM is on the host, and waits for its migration.
+        Waiting = "waiting",
+        /// The VM is on the host, and cannot be migrated.
+        Stuck = "stuck",
+        /// The guest was asked to shut down, and is still on the host.
+        ShuttingDown = "shutting-down",
+        /// The guest has shut down. The VM starts again when the drain ends.
+        ShutDown = "shut-down",
+        /// The drain has ended, and the VM that it shut down does not run again yet.
+        Restarting = "restarting",
+        /// The VM has moved to another host.
+        Moved = "moved",
+    }
+}
+
+impl DrainedVmStep {
+    fn of(vm: &v1::DrainedVm) -> Self {
+        if !vm.to.is_empty() && !vm.still_here {
+            Self::Moved
+        } else if vm.was_stopped && vm.to.is_empty() {
+            Self::Restarting
+        } else if vm.stopped && vm.still_here {
+            Self::ShuttingDown
+        } else if vm.stopped {
+            Self::ShutDown
+        } else if vm.reason.is_some() {
+            Self::Stuck
+        } else {
+            Self::Waiting
+        }
+    }
+}
+
 /// The result of a drain for one VM.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, ToSchema)]
 pub struct DrainedVmView {
     /// Name of the VM.
     pub vm: String,
+    /// How far the drain is with the VM.
+    pub step: DrainedVmStep,
     /// Name of the host to which the VM was migrated, or on which it has started again; null if there is none yet.
     pub to: Option<String>,
-    /// Whether the guest was shut down for the drain.
+    /// Whether the drain has asked the guest to shut down. `step` says whether it has done so.
     pub stopped: bool,
     /// Whether the guest was shut down for the drain, which has ended, and the VM does not run again yet.
     pub restarting: bool,
@@ -115,19 +154,18 @@ pub struct DrainedVmView {
 impl DrainedVmView {
     /// One line for people.
     pub fn line(&self) -> String {
-        match (&self.to, &self.reason) {
-            (Some(to), _) if self.stopped => format!("{} was shut down, and has moved to {to}", self.vm),
-            (Some(to), _) => format!("{} migrated to {to}", self.vm),
-            (None, Some(why)) if self.restarting => {
-                format!(
-                    "{} was shut down, and does not run again: {}",
-                    self.vm,
-                    why.line()
-                )
+        let (vm, to) = (&self.vm, self.to.as_deref().unwrap_or_default());
+        let why = prefixed(": ", self.reason.as_ref().map(ReasonView::line));
+        match self.step {
+            DrainedVmStep::Waiting => format!("{vm} is waiting for its migration"),
+            DrainedVmStep::Stuck => format!("{vm} cannot be migrated{why}"),
+            DrainedVmStep::ShuttingDown => format!("{vm} is shutting down"),
+            DrainedVmStep::Restarting if self.reason.is_some() => {
+                format!("{vm} was shut down, and does not run again{why}")
             }
-            _ if self.stopped => format!("{} was shut down", self.vm),
-            (None, Some(why)) => format!("{} cannot be migrated: {}", self.vm, why.line()),
-            (None, None) => format!("{} is waiting for its migration", self.vm),
+            DrainedVmStep::ShutDown | DrainedVmStep::Restarting => format!("{vm} was shut down"),
+            DrainedVmStep::Moved if self.stopped => format!("{vm} was shut down, and has moved to {to}"),
+            DrainedVmStep::Moved => format!("{vm} migrated to {to}"),
         }
     }
 }
@@ -135,6 +173,7 @@ impl DrainedVmView {
 impl From<v1::DrainedVm> for DrainedVmView {
     fn from(vm: v1::DrainedVm) -> Self {
         Self {
+            step: DrainedVmStep::of(&vm),
             vm: vm.vm,
             restarting: vm.was_stopped && vm.to.is_empty(),
             to: some(vm.to),

@@ -11,6 +11,7 @@ use crate::enums::view_enum;
 use crate::link::lost_link_name;
 use crate::maintenance::HostUpdatesView;
 use crate::reason::ReasonView;
+use crate::status::{StatusTone, StatusView};
 use crate::upgrade::VmmView;
 use crate::volume::PoolView;
 use crate::wire::some;
@@ -22,6 +23,8 @@ pub struct HostView {
     pub name: String,
     /// Current state of the host.
     pub state: HostState,
+    /// What the host is doing, and what it waits for.
+    pub status: StatusView,
     /// Reason why the host is unreachable (`heard_by_witnesses`, `witnesses_missing`), with the remedy; null in any other
     /// state.
     pub unreachable: Option<ReasonView>,
@@ -192,6 +195,15 @@ impl HostState {
             host.state().into()
         }
     }
+
+    /// Seriousness of the state alone.
+    pub fn tone(self) -> StatusTone {
+        match self {
+            Self::Up => StatusTone::Good,
+            Self::Unspecified => StatusTone::Warn,
+            Self::Down | Self::Unreachable => StatusTone::Bad,
+        }
+    }
 }
 
 impl From<v1::HostState> for HostState {
@@ -222,10 +234,19 @@ impl From<v1::Host> for HostView {
         let witnesses = host.terms.last().into_iter().flat_map(|terms| &terms.witnesses);
         let witnesses = witnesses.map(|witness| witness.name.clone()).collect();
         let capacity = host.guest_capacity();
+        let status = match host.status {
+            Some(status) => StatusView::from(status),
+            None => StatusView::plain(
+                state.as_str(),
+                state.tone(),
+                &[&unreachable, &host.problem, &host.outage],
+            ),
+        };
         let spec = host.spec.unwrap_or_default();
         Self {
             name: spec.name,
             state,
+            status,
             unreachable: ReasonView::from_proto(unreachable),
             fenced_ms: some(host.fenced_ms),
             problem: ReasonView::from_proto(host.problem),

@@ -48,6 +48,7 @@ pub mod requests;
 mod revocation;
 mod side_effect;
 mod snapshot;
+mod status;
 mod text;
 mod trash;
 pub mod units;
@@ -82,13 +83,15 @@ pub use cluster::{
 };
 pub use crash::{CrashConsoleView, CrashKind, CrashView};
 pub use drain::{
-    CordonView, DrainPhase, DrainPlanView, DrainView, DrainedVmView, OnStuck, PlannedDataView,
+    CordonView, DrainPhase, DrainPlanView, DrainView, DrainedVmStep, DrainedVmView, OnStuck, PlannedDataView,
     PlannedMoveView,
 };
 pub use drover_proto::convergence_advice;
 pub use dry_run::{DryRunResultView, HeadroomView};
 pub use event::EventView;
-pub use failover::{FailoverObstacle, FailoverObstacleView, VmsStayingDownView};
+pub use failover::{
+    FailoverObstacle, FailoverObstacleView, FailureToleranceView, ToleranceVerdict, VmsStayingDownView,
+};
 pub use firewall::{
     FirewallExplanationView, FirewallForwardView, FirewallOverlapView, FirewallPathView, FirewallPolicyView,
     FirewallRuleView, FirewallStatusView, FirewallVerdictView,
@@ -133,6 +136,7 @@ pub use reason::{ReasonView, impairs_guest};
 pub use revocation::RevocationView;
 pub use side_effect::{SideEffectKind, SideEffectView};
 pub use snapshot::{BytesView, Consistency, FreezePolicy, SnapshotPhase, SnapshotView, SnapshotVolumeView};
+pub use status::{StatusNoteView, StatusTone, StatusView};
 pub use text::prefixed;
 pub use trash::{TrashChangeView, TrashEntryView, TrashKind};
 pub use upgrade::{UpgradeOutcome, UpgradeView, VmmView};

@@ -14,6 +14,10 @@ view_enum! {
         Json | Unspecified = "json",
         /// A webhook of Slack, or of a chat service that accepts its format.
         Slack = "slack",
+        /// A webhook of Microsoft Teams.
+        Teams = "teams",
+        /// A webhook of Discord.
+        Discord = "discord",
         /// A topic of an ntfy server.
         Ntfy = "ntfy",
         /// Mail, for a `mailto:` URL.
@@ -92,7 +96,7 @@ impl From<v1::NotifyTargetStatus> for NotifyTargetView {
             format: if is_mail {
                 NotifyFormat::Mail
             } else {
-                target.format().into()
+                target.format_in_use().into()
             },
             severity: target.severity().into(),
             smtp_security: is_mail.then_some(target.smtp_security().into()),

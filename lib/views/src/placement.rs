@@ -9,6 +9,7 @@ use utoipa::ToSchema;
 use crate::enums::view_enum;
 use crate::reason::ReasonView;
 use crate::wire::some;
+use crate::{VmState, VmView};
 
 view_enum! {
     /// Kind of a placement rule.
@@ -51,6 +52,14 @@ impl fmt::Display for PlacementRuleView {
     }
 }
 
+impl VmView {
+    /// The host on which the VM has a run. `placement.host` keeps the last host after the run has ended.
+    pub fn current_host(&self) -> Option<&str> {
+        let has_no_run = matches!(self.state, VmState::Stopped | VmState::Pending | VmState::Failed);
+        self.placement.host.as_deref().filter(|_| !has_no_run)
+    }
+}
+
 /// The suitability of each host for a VM.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, ToSchema)]
 pub struct ExplanationView {
@@ -82,6 +91,8 @@ pub struct HostFitView {
     /// Number of vCPUs left on the host with the VM placed there; 0 if the host is not suitable, or the caller's roles
     /// are limited to some VMs.
     pub vcpus_free: u32,
+    /// Whether the caller may not see `memory_free_permille` and `vcpus_free`.
+    pub capacity_hidden: bool,
     /// A network of the VM whose traffic the host's own firewall drops, so that the host is chosen last; null if there is
     /// none.
     pub blocked_network: Option<String>,
@@ -96,6 +107,7 @@ impl From<v1::HostFit> for HostFitView {
             unmet_preferences: fit.unmet_preferences,
             memory_free_permille: fit.memory_free_permille,
             vcpus_free: fit.vcpus_free,
+            capacity_hidden: fit.capacity_hidden,
             blocked_network: some(fit.blocked_network),
         }
     }
@@ -129,5 +141,23 @@ impl From<v1::BalanceMove> for BalanceMoveView {
     fn from(planned: v1::BalanceMove) -> Self {
         let v1::BalanceMove { vm, from, to, reason } = planned;
         Self { vm, from, to, reason }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_stopped_vm_has_no_current_host() {
+        for (state, host) in [
+            (v1::VmState::Running, Some("host1")),
+            (v1::VmState::Stopped, None),
+        ] {
+            let mut vm = v1::Vm::default();
+            vm.set_state(state);
+            vm.placement.get_or_insert_default().host = "host1".into();
+            assert_eq!(VmView::from(vm).current_host(), host);
+        }
     }
 }

@@ -105,6 +105,8 @@ pub struct VmForwardView {
     pub vm_port: u32,
     /// The floating address, or else an IPv4 address of the gateway host; null if there is none.
     pub address: Option<String>,
+    /// Whether the forward leads nowhere, because the VM has no NIC in the network, or that NIC is being detached.
+    pub closed: bool,
 }
 
 impl From<v1::PublishedPort> for VmForwardView {
@@ -116,6 +118,7 @@ impl From<v1::PublishedPort> for VmForwardView {
             port: published.port,
             vm_port: published.vm_port,
             address: published.address,
+            closed: published.vm_address.is_none(),
         }
     }
 }
@@ -124,8 +127,9 @@ impl VmForwardView {
     /// The forward in a line: `tcp/8443 of 192.168.1.50 to port 443 (nat0)`.
     pub fn line(&self) -> String {
         let at = self.address.as_deref().unwrap_or("the gateway host");
+        let closed = if self.closed { " (closed)" } else { "" };
         format!(
-            "{}/{} of {at} to port {} ({})",
+            "{}/{} of {at} to port {} ({}){closed}",
             self.protocol, self.port, self.vm_port, self.network
         )
     }

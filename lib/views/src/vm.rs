@@ -14,6 +14,7 @@ use crate::migration_policy::MigrationPolicyView;
 use crate::placement::PlacementRuleView;
 use crate::port_forward::VmForwardView;
 use crate::reason::ReasonView;
+use crate::status::{StatusTone, StatusView};
 use crate::upgrade::VmmView;
 use crate::wire::some;
 
@@ -26,8 +27,12 @@ pub struct VmView {
     pub uuid: Option<String>,
     /// Current state of the VM.
     pub state: VmState,
+    /// What the VM is doing, and what it waits for.
+    pub status: StatusView,
     /// Host and run epoch of the current or last run.
     pub placement: PlacementView,
+    /// Name of the host to which the stopped VM was moved, and which its next start prefers; null if there is none.
+    pub next_host: Option<String>,
     /// Whether the VM should run: true after a start, false after a stop.
     pub wanted_running: bool,
     /// Reason for the current state, such as why the VM is pending or failed; null if there is none.
@@ -122,6 +127,19 @@ view_enum! {
         Unknown = "unknown",
         /// A value that this version does not know.
         Unspecified = "unspecified",
+    }
+}
+
+impl VmState {
+    /// Seriousness of the state alone.
+    pub fn tone(self) -> StatusTone {
+        match self {
+            Self::Running => StatusTone::Good,
+            Self::Stopped => StatusTone::Off,
+            Self::Starting | Self::Stopping => StatusTone::Busy,
+            Self::Pending | Self::Paused | Self::Unspecified => StatusTone::Warn,
+            Self::Failed | Self::Unknown => StatusTone::Bad,
+        }
     }
 }
 
@@ -486,6 +504,10 @@ impl From<v1::Vm> for VmView {
         let runs = matches!(state, VmState::Running | VmState::Paused);
         let mut awaited = vm.pending_addresses.clone();
         awaited.retain(|ip| vm.awaits_address(ip));
+        let status = match vm.status {
+            Some(status) => StatusView::from(status),
+            None => StatusView::plain(state.as_str(), state.tone(), &[&vm.reason]),
+        };
         let (spec, devices) = (vm.spec.unwrap_or_default(), vm.devices.filter(|_| runs));
         let io_limits_ignored = devices
             .as_ref()
@@ -515,10 +537,12 @@ impl From<v1::Vm> for VmView {
             name,
             uuid,
             state,
+            status,
             placement: PlacementView {
                 host: some(placement.host),
                 epoch: placement.epoch,
             },
+            next_host: some(vm.next_host).filter(|host| spec.host.as_ref().is_none_or(|pin| pin == host)),
             wanted_running: vm.desired_running,
             reason: ReasonView::from_proto(vm.reason),
             vmm: vm.vmm.filter(|_| runs).map(VmmView::from),
@@ -712,6 +736,7 @@ mod tests {
             forward: Some(v1::PortForward {
                 port: 8443,
                 vm_port: 443,
+                vm_address: "10.9.0.7".into(),
                 ..Default::default()
             }),
             at: "host1".into(),
@@ -720,13 +745,16 @@ mod tests {
         let view = VmView::from(vm.clone());
         assert_eq!(
             serde_json::to_value(&view.forwards).unwrap(),
-            json!([{"network": "nat0", "protocol": "tcp", "port": 8443, "vm_port": 443, "address": "192.0.2.1"}])
+            json!([{"network": "nat0", "protocol": "tcp", "port": 8443, "vm_port": 443, "address": "192.0.2.1", "closed": false}])
         );
         let row = |label: &str| view.spec_rows().into_iter().find(|row| row.0 == label).unwrap().1;
         assert_eq!(row("forwards"), "tcp/8443 of 192.0.2.1 to port 443 (nat0)");
         assert!(row("nic problem").contains("has not used its new address 10.9.0.7"));
         vm.set_state(v1::VmState::Stopped);
-        assert_eq!(VmView::from(vm).spec.nics[0].problem, None);
+        vm.forwards[0].forward.as_mut().unwrap().vm_address.clear();
+        let view = VmView::from(vm);
+        assert_eq!(view.spec.nics[0].problem, None);
+        assert!(view.forwards[0].line().ends_with("(nat0) (closed)"));
     }
 
     #[test]

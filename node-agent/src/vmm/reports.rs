@@ -80,6 +80,16 @@ impl Reported {
         }
     }
 
+    /// Whether the last acknowledged state is PAUSED, which only the leader of that moment knows.
+    pub fn is_paused(&self) -> bool {
+        matches!(self.vm, Some((VmState::Paused, _)))
+    }
+
+    /// Makes the VM's state due again.
+    pub fn repeat_state(&mut self) {
+        self.vm = None;
+    }
+
     /// Returns the most urgent pending report, if any. For `lease_revision`, see [`Report::Vm`].
     pub fn due(
         &self,
@@ -191,6 +201,7 @@ mod tests {
         );
         reported.answered(&running);
         assert_eq!(reported.due(&id, &info(VmmState::Running), true, 0), None);
+        assert!(!reported.is_paused());
         let frozen = reported.due(&id, &info(VmmState::Frozen), true, 0).unwrap();
         assert!(matches!(
             &frozen,
@@ -200,6 +211,13 @@ mod tests {
                 ..
             }
         ));
+        reported.answered(&frozen);
+        assert!(reported.is_paused());
+        reported.repeat_state();
+        assert_eq!(
+            reported.due(&id, &info(VmmState::Frozen), true, 0),
+            Some(frozen.clone())
+        );
         reported.answered(&frozen);
         assert_eq!(
             reported.due(&id, &info(VmmState::Running), true, 0),

@@ -17,7 +17,7 @@ const CEPH_MAINTENANCE_SEEDS: &[&str] = &["--maintenance", "--ceph", "--seeds", 
 const EARLY_HOST_DOWN: &[&str] = &["down-means-expired", "heard-host-is-spared", "harm-has-a-cause"];
 
 /// The seeded bugs that the simulator must find, and the rules that they break.
-pub const FOUND_BY: [(&str, &[&str]); 41] = [
+pub const FOUND_BY: [(&str, &[&str]); 44] = [
     (
         "no-grace-after-mass-loss",
         &["no-needless-restart", "harm-has-a-cause"],
@@ -98,6 +98,9 @@ pub const FOUND_BY: [(&str, &[&str]); 41] = [
     ("useless-witnesses-stay", &["useless-witnesses-are-dropped"]),
     ("no-query-relay", &["failover-in-time", "rebooted-host-joins"]),
     ("unnamed-run-extended", &["ended-run-is-expired"]),
+    ("failed-vms-unlisted", &["down-vm-has-a-problem"]),
+    ("successions-forgotten", &["problem-lasts-with-harm"]),
+    ("freezes-never-end", &["problems-have-a-cause"]),
     ("ceph-permit-shared", &["one-ceph-permit"]),
     ("ceph-single-yes", &["cleared-means-safe"]),
     ("ceph-stays-safe", &["cleared-means-safe"]),

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::sync::{Mutex, MutexGuard};
 use std::time::Duration;
 
-use drover_proto::ceph::COPIES;
+use drover_proto::ceph::{COPIES, MONITORS};
 
 use super::daemon::{Daemon, Flag};
 use crate::kernel::{self, MachineId, lock};
@@ -111,6 +111,13 @@ impl Ceph {
     pub(super) fn missing_copies(&self, stops: impl Fn(&Daemon) -> bool) -> usize {
         let unplaced = COPIES.saturating_sub(self.hosts_with(|osd| osd.has_data));
         unplaced + self.hosts_with(|osd| stops(osd) || (osd.has_data && !osd.is_complete))
+    }
+
+    /// Whether all daemons work and are in use, and no monitor or copy is missing.
+    pub fn is_healthy(&self) -> bool {
+        (self.daemons.iter()).all(|daemon| daemon.works && daemon.is_complete && daemon.is_in)
+            && self.monitors().count() >= MONITORS
+            && self.missing_copies(|_| false) == 0
     }
 
     /// Whether Ceph answers promptly, and is healthy and sufficient without this host.

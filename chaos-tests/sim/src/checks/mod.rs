@@ -3,6 +3,7 @@
 //!
 //! The checks see what no controller does: every replica's state, and whether each VMM's vCPUs execute.
 
+mod all_clear;
 mod backups;
 mod causes;
 mod ceph;
@@ -10,6 +11,7 @@ mod deadlines;
 mod defaults;
 mod guests;
 mod health;
+mod listed;
 mod maintenance;
 mod operations;
 mod priorities;
@@ -29,17 +31,20 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Mutex;
 use std::time::Duration;
 
+pub use self::all_clear::await_all_clear;
 pub use self::backups::BACKUP_GOALS;
 use self::causes::Outages;
 pub use self::ceph::{CEPH_GOALS, GATE_TIME, await_open_gate};
 pub use self::deadlines::{await_recovery, deadline_rules};
 pub use self::defaults::has_default_witnesses;
+pub use self::listed::PROBLEM_GOALS;
 pub use self::maintenance::{
     MAINTENANCE_GOALS, check_command, check_installation, check_order_ends, check_reboot, expect_calm,
 };
 use self::operations::Temporaries;
 pub use self::operations::{Object, USER_SNAPSHOT};
 use self::priorities::Priorities;
+pub use self::replicas::DRY_RUN_PREFIX;
 pub use self::retirement::{RETIREMENT, Retirement, has_room_elsewhere};
 pub use self::schedules::POLICY_MINUTES;
 pub use self::settled::{await_rest, settle};
@@ -86,6 +91,7 @@ struct Log {
     /// VMs that the team's user may not change.
     foreign: BTreeSet<String>,
     backups: backups::Backups,
+    downtimes: listed::Downtimes,
     gate: ceph::Gate,
     maintenance: maintenance::Runs,
     teams: teams::Teams,
@@ -168,6 +174,7 @@ pub fn watch() {
         memory.outages.check_unreachable_hosts();
         memory.check_frozen_guests();
         memory.check_readiness();
+        memory.check_listed();
         if has_ceph() {
             memory.log.gate.sample(&memory.outages);
         }

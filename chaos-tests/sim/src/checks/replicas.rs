@@ -19,6 +19,18 @@ use crate::timeline::{note, violation};
 
 /// The feature level from which `apply` checks the caller of a command.
 const RECHECKED_ACCESS: u32 = 3;
+/// How the request ids of dry runs begin.
+pub const DRY_RUN_PREFIX: &str = "dry-";
+
+/// The state has an audit record or a stored answer for this request.
+fn check_is_no_dry_run(request_id: &str, what: &str) {
+    if request_id.starts_with(DRY_RUN_PREFIX) {
+        violation(
+            "dry-runs-change-nothing",
+            format!("the dry run {request_id} has left {what}"),
+        );
+    }
+}
 
 impl Memory {
     /// Returns whether the controller has the newest state so far.
@@ -80,6 +92,9 @@ impl Memory {
 
     pub(super) fn check_acknowledged(&self, leader: &str, state: &State) {
         let answered: BTreeSet<&str> = state.answered_ids().collect();
+        answered
+            .iter()
+            .for_each(|id| check_is_no_dry_run(id, "a stored answer"));
         let mut acknowledged = self.log.acknowledged.iter();
         if let Some((id, method)) = acknowledged.find(|(id, _)| !answered.contains(id.as_str())) {
             violation(
@@ -130,6 +145,7 @@ impl Memory {
                 .as_ref()
                 .map_or(String::new(), |why| format!(": {}", why.code));
             note!("{}: {} {}{refusal}", record.caller, record.action, record.subject);
+            check_is_no_dry_run(&record.request_id, "an audit record");
             self.log.teams.check_command(&record);
             let Some(vm) = record
                 .subject

@@ -11,7 +11,7 @@ use tokio::time::sleep;
 
 use super::defaults::has_former_witnesses;
 use super::operations::Unsettled;
-use super::{lacks_deleted_volume, with};
+use super::{await_all_clear, lacks_deleted_volume, with};
 use crate::backups::store;
 use crate::cluster::{cluster, until};
 use crate::host::has_rules;
@@ -36,6 +36,8 @@ type Listed = Result<Vec<OperationRecord>, ApiError>;
 /// Waits until the cluster is at rest, lets each controller lead, and checks what it has done on the way.
 pub async fn settle<F: Future<Output = Listed>>(list_operations: fn() -> F) {
     await_rest(list_operations).await;
+    // An election would clear the leader's memory, and the problems that come from it.
+    await_all_clear().await;
     for controller in cluster().controllers() {
         let leads = || {
             cluster()

@@ -171,13 +171,18 @@ pub(super) async fn cut_at_shorter_lease(mut fault: Fault) {
     network::cut_off(&fault, machine).await;
 }
 
-/// A BMC restarts, and its host is then cut off until the cluster ends its guests that have no lease.
-pub(super) async fn cut_with_restarted_bmc(mut fault: Fault) {
+/// A host that runs a guest without a lease. Creates such a VM if there is none.
+pub(super) async fn host_of_unleased_guest() -> Option<Arc<Server>> {
     if some_guest(false).is_none() {
         steps::create_pinned_vm(OWN_VM, cluster().any_server().name, RestartPolicy::Never).await;
         until(STEP_TIME, || some_guest(false).is_some()).await;
     }
-    let Some((_, server)) = some_guest(false) else {
+    some_guest(false).map(|(_, server)| server)
+}
+
+/// A BMC restarts, and its host is then cut off until the cluster ends its guests that have no lease.
+pub(super) async fn cut_with_restarted_bmc(mut fault: Fault) {
+    let Some(server) = host_of_unleased_guest().await else {
         return;
     };
     steps::set_bmc(server.name).await;

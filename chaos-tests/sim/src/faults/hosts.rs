@@ -188,9 +188,13 @@ pub(super) async fn lost_access(fault: Fault) {
 }
 
 pub(super) async fn late_bmc(mut fault: Fault) {
-    let most_ms = random::one_of([2_000, 8_000]);
+    let most_ms = random::one_of([2_000, 8_000, 25_000]);
     bmc::set_latency_ms(most_ms);
     fault.duration += random::millis(5_000, 10_000);
+    if random::chance(30) {
+        note!("fault: BMCs refuse logins for {:?}", fault.duration);
+        bmc::refuse_logins_for(fault.duration);
+    }
     fault
         .last(&format!("BMCs take up to {most_ms} ms each way"))
         .await;

@@ -13,6 +13,7 @@ mod keepers;
 mod maintenance;
 mod network;
 mod power;
+mod unreliable_bmc;
 mod witnessed;
 mod wrong_bmc;
 
@@ -161,6 +162,7 @@ const FURTHER_FIRST_KINDS: &[Kind] = &[
     ("cut with a wrong BMC", 30, 0, |fault| Box::pin(wrong_bmc::cut(fault))),
     ("restore after an unheard move", 30, 0, |fault| Box::pin(aimed::restore_after_unheard_move(fault))),
     ("cut in a move between local and shared", 80, 0, |fault| Box::pin(aimed::cut_in_pool_change(fault))),
+    ("cut with an unreliable BMC", 25, 0, |fault| Box::pin(unreliable_bmc::cut(fault))),
 ];
 /// Time for the first VMs to start, and for the first election to excuse nothing any more.
 const WARM_UP_TIME: Duration = Duration::from_secs(2);

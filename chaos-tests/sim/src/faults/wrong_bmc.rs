@@ -2,14 +2,13 @@
 
 use std::time::Duration;
 
-use drover_proto::v1::RestartPolicy;
 use drover_state::fencing::POWER_CUT_DELAY_MS;
 use drover_state::{State, power_orders};
 
-use super::aimed::{OWN_VM, STEP_TIME, holds, some_guest};
+use super::aimed::{holds, host_of_unleased_guest};
 use super::{Fault, network};
 use crate::bmc;
-use crate::cluster::{cluster, until};
+use crate::cluster::cluster;
 use crate::kernel::random;
 use crate::timeline::note;
 use crate::users::steps;
@@ -23,11 +22,7 @@ fn is_ready(state: &State) -> bool {
 /// A host with a guest without a lease is cut off for long enough to lose its power. Its BMC's URL has become wrong
 /// before or after it was set.
 pub(super) async fn cut(mut fault: Fault) {
-    if some_guest(false).is_none() {
-        steps::create_pinned_vm(OWN_VM, cluster().any_server().name, RestartPolicy::Never).await;
-        until(STEP_TIME, || some_guest(false).is_some()).await;
-    }
-    let Some((_, server)) = some_guest(false) else {
+    let Some(server) = host_of_unleased_guest().await else {
         return;
     };
     let was_set = random::chance(70) && steps::set_bmc(server.name).await;

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use drover_pki::{Identity, IdentityKind, controller_dns, dial};
+use drover_proto::v1::DryRunRequest;
 use drover_proto::{ApiError, Code, OPERATION_KEY};
 use prost::Message;
 use prost::bytes::Bytes;
@@ -77,6 +78,18 @@ impl Request {
                 ..self.by_controller()
             },
             None => self,
+        }
+    }
+
+    /// The request for the method `DryRun` that wraps this one for `method`.
+    pub fn into_dry_run(self, method: &str) -> Self {
+        let wrapped = Self::new(DryRunRequest {
+            method: method.to_owned(),
+            request: self.body[PREFIX_BYTES..].to_vec(),
+        });
+        Self {
+            body: wrapped.body,
+            ..self
         }
     }
 

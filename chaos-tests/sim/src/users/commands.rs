@@ -250,7 +250,7 @@ pub const COMMANDS: &[Command] = &[
         subject: format!("host/{}", host_name()), kind: sometimes(50, "host_down".to_owned()), duration_ms: between(1_000, 120_000),
     }),
     command!("DeleteSilences", 1, |of| DeleteSilencesRequest { subject: random::pick(&of.0.silences(0).collect::<Vec<_>>())?.subject.clone() }),
-    // Users. They have no passwords, whose hashes take longer than a run.
+    // Users. They have no passwords, because hashing is slow.
     command!("CreateUser", 1, |_| CreateUserRequest { user: Some(v1::User { name: name("u", 2), roles: viewer(), ..Default::default() }) }),
     command!("ChangeUser", 1, |of| ChangeUserRequest { name: user(of)?, set_roles: true, roles: viewer(), disabled: Some(chance(30)) }),
     command!("DeleteUser", 1, |of| DeleteUserRequest { name: user(of)? }),

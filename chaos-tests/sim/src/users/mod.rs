@@ -7,6 +7,7 @@ mod choices;
 mod client;
 mod commands;
 mod dead_host;
+mod dry_runs;
 mod exec_client;
 mod firewall;
 mod hold;
@@ -41,7 +42,9 @@ pub use self::unreachable::rescue_hosts;
 use crate::checks;
 use crate::cluster::cluster;
 use crate::kernel::{self, random};
-use crate::shape::{has_backups, has_ceph, has_firewall, has_guest_features, has_maintenance};
+use crate::shape::{
+    has_backups, has_ceph, has_dry_runs, has_firewall, has_guest_features, has_maintenance, has_passwords,
+};
 
 /// Users that work at the same time.
 const USERS: usize = 2;
@@ -68,7 +71,9 @@ pub fn methods() -> impl Iterator<Item = &'static str> {
         .chain(backups::COMMANDS)
         .chain(firewall::COMMANDS)
         .chain(teams::COMMANDS)
+        .chain(teams::PASSWORD_COMMANDS)
         .map(|command| command.method)
+        .chain([dry_runs::METHOD])
         .chain(procedures::METHODS)
         .chain(operations::METHODS)
         .chain(adoption::METHODS)
@@ -185,6 +190,12 @@ pub async fn work(end: Duration) {
         let commands = teams::COMMANDS.iter().map(|command| (command.weight, command));
         users.spawn(keep_sending(commands.collect(), 3_000, end));
     }
+    if has_passwords() {
+        users.spawn(teams::change_password(end));
+    }
+    if has_dry_runs() {
+        users.spawn(dry_runs::keep_asking(end));
+    }
     if has_ceph() {
         let commands = ceph::COMMANDS.iter().map(|command| (command.weight, command));
         users.spawn(keep_sending(commands.collect(), 4_000, end));
@@ -215,8 +226,9 @@ mod tests {
 
     use super::*;
 
-    /// Not changes themselves, but parts of a restore, of a join and of the work with operations.
-    const STEPS: [&str; 5] = [
+    /// Not changes themselves, but dry runs, and parts of a restore, of a join and of the work with operations.
+    const STEPS: [&str; 6] = [
+        "DryRun",
         "GetBackup",
         "JoinCluster",
         "ListOperations",
@@ -226,10 +238,9 @@ mod tests {
 
     #[test]
     fn every_method_that_changes_the_cluster_is_generated() {
-        // Simulated users have no passwords, because hashing one takes longer than a run.
         let changes = drover_proto::rpc::METHODS
             .iter()
-            .filter(|method| method.is_change && method.name != "ChangePassword");
+            .filter(|method| method.is_change);
         let changing: BTreeSet<_> = changes.map(|method| method.name).chain(STEPS).collect();
         assert_eq!(
             methods().collect::<BTreeSet<_>>(),

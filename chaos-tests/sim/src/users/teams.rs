@@ -1,15 +1,19 @@
 //! A user whose role covers only the VMs with one label, and the commands that publish objects to teams.
 
+use std::time::Duration;
+
 use drover_proto::v1::{self, Role};
 use drover_state::State;
 use drover_state::access::{Permissions, list_publications, list_tokens, new_secret};
+use tokio::time::sleep;
 
 use super::choices::{Choices, sometimes, team_label};
 use super::client::{self, Request};
 use super::commands::{Command, command};
-use super::{ATTEMPTS, new_request_id};
+use super::{ATTEMPTS, new_request_id, send};
 use crate::host::ISO;
 use crate::identities::{TEAM_LABEL, TEAM_USER};
+use crate::kernel;
 use crate::kernel::random::{self, chance, one_of};
 
 #[rustfmt::skip]
@@ -21,6 +25,33 @@ pub const COMMANDS: &[Command] = &[
         vm: published(of, "vm/")?.strip_prefix("vm/")?.to_owned(), clone: of.new_vm_name()?, team: sometimes(50, team_label().concat()),
     }),
 ];
+
+const PASSWORDS: [&str; 2] = ["the first password", "the second password"];
+
+/// An administrator gives the user a password, and the user changes it.
+#[rustfmt::skip]
+pub const PASSWORD_COMMANDS: &[Command] = &[
+    command!("ChangeUser", 1, |_| ChangeUserRequest { name: TEAM_USER.to_owned(), password: Some(PASSWORDS[0].to_owned()) }),
+    Command { method: "ChangePassword", weight: 1, make: own_password },
+];
+
+fn own_password(of: &Choices<'_>, request_id: String) -> Option<Request> {
+    let [current_password, new_password] = PASSWORDS.map(str::to_owned);
+    let change = v1::ChangePasswordRequest {
+        request_id,
+        current_password,
+        new_password,
+    };
+    Some(Request::new(change).with_token(Some(token(of.0)?)))
+}
+
+/// Sends [`PASSWORD_COMMANDS`] once, at some time before `end`.
+pub async fn change_password(end: Duration) {
+    sleep(random::part_of(end.saturating_sub(kernel::now()))).await;
+    for command in PASSWORD_COMMANDS {
+        send(command).await;
+    }
+}
 
 fn publishable(of: &Choices<'_>) -> Option<String> {
     Some(match random::below(5) {

@@ -2,19 +2,24 @@
 
 use std::io;
 use std::sync::Arc;
+use std::time::Duration;
 
-use drover_http::Proxies;
 use drover_proto::v1::{NotifyTarget, SmtpSecurity};
 use parking_lot::Mutex;
 use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader};
 use tokio::net::{TcpListener, TcpStream};
 use tokio_rustls::TlsAcceptor;
 
-use super::{BODY, Duplex, anonymous, assert_contains, certificate, login, mail_target, notification, send};
-use crate::Sender;
+use super::{
+    BODY, Duplex, anonymous, assert_contains, certificate, login, mail_target, notification, send, sender,
+};
+use crate::own_name::qualified;
+use crate::{Refusal, Sender, Status};
 
 /// Instead of a reply: stays silent, and lets the test's clock jump to the next timer.
 const HANG: &str = "hang";
+/// Instead of a reply: confirms after 30 s of the test's clock.
+const LATE: &str = "late";
 /// Instead of a reply: sends its lines without end.
 const FLOOD: &str = "flood";
 /// The line that ends a mail.
@@ -101,6 +106,12 @@ impl Server {
             let reply = found.unwrap().1;
             match reply {
                 HANG => tokio::time::pause(),
+                LATE => {
+                    tokio::time::pause();
+                    tokio::time::sleep(Duration::from_secs(30)).await;
+                    tokio::time::resume();
+                    stream.write_all(b"250 queued\r\n").await?;
+                }
                 FLOOD => loop {
                     stream.write_all("250-more\r\n".repeat(500).as_bytes()).await?;
                 },
@@ -238,7 +249,11 @@ async fn implicit_tls_to_a_plain_port_suggests_starttls() {
 
 #[tokio::test]
 async fn a_refusal_names_the_step_and_quotes_the_server_without_secrets() {
-    let cases: [(Script, &str); 6] = [
+    let cases: [(Script, &str); 7] = [
+        (
+            &[("AUTH", "550 5.7.30 Basic authentication is not supported")],
+            "rejected the login: 550 5.7.30 Basic authentication is not supported",
+        ),
         (
             &[("AUTH", "535 bad: hunter2 AGFubgBodW50ZXIy")],
             "rejected the login: 535 bad: [hidden] [hidden]",
@@ -271,7 +286,7 @@ async fn a_refusal_names_the_step_and_quotes_the_server_without_secrets() {
 async fn a_rejected_recipient_is_reported_and_the_others_get_the_mail_once() {
     let (mut target, server) = Server::start(SmtpSecurity::None, &[("RCPT TO:<gone@", "550 unknown")]).await;
     target.url = "mailto:gone@example.com,ops@example.com".into();
-    let sender = Sender::new(Proxies::default());
+    let sender = sender();
     let mut notification = notification();
     for (id, is_delivered) in [("7", true), ("7", false), ("8", true)] {
         notification.id = id.into();
@@ -283,7 +298,7 @@ async fn a_rejected_recipient_is_reported_and_the_others_get_the_mail_once() {
             &error.to_string(),
             "rejected the recipient gone@example.com: 550 unknown; it accepted the mail for 1 of 2 recipients",
         );
-        assert_eq!(error.refusal(), Some(crate::Refusal::SomeRecipients));
+        assert_eq!(error.refusal(), Some(Refusal::SomeRecipients));
         assert_eq!(
             server
                 .take_transcript()
@@ -293,31 +308,147 @@ async fn a_rejected_recipient_is_reported_and_the_others_get_the_mail_once() {
     }
 }
 
+/// The refusal in the error of a mail to two recipients.
+async fn refusal(script: Script) -> Option<Refusal> {
+    let (mut target, _server) = Server::start(SmtpSecurity::None, script).await;
+    target.url = "mailto:ops@example.com,oncall@example.com".into();
+    let sent = sender().send(&target, &anonymous(), &notification()).await;
+    sent.unwrap_err().refusal()
+}
+
 #[tokio::test]
 async fn only_a_permanent_rejection_of_the_content_is_a_refusal() {
-    let cases: [(Script, _); 3] = [
-        (&[(END, "554 spam")], Some(crate::Refusal::Message)),
+    let cases: [(Script, _); 7] = [
+        (&[(END, "554 spam")], Some(Refusal::Message)),
+        (
+            &[(END, "552 Message size exceeds maximum permitted")],
+            Some(Refusal::Message),
+        ),
+        (&[(END, "552 5.3.4 no")], Some(Refusal::Message)),
+        (&[(END, "554 5.6.0 no")], Some(Refusal::Message)),
+        (&[(END, "451 4.7.1 spam filter is down")], None),
         (&[(END, "451 disk full")], None),
         (&[("RCPT", "550 unknown")], None),
     ];
-    for (script, refusal) in cases {
-        let (target, _server) = Server::start(SmtpSecurity::None, script).await;
-        let sender = Sender::new(Proxies::default());
-        let sent = sender.send(&target, &anonymous(), &notification()).await;
-        assert_eq!(sent.unwrap_err().refusal(), refusal);
+    for (script, expected) in cases {
+        assert_eq!(refusal(script).await, expected, "{script:?}");
+    }
+}
+
+#[tokio::test]
+async fn a_quota_or_a_rate_limit_is_no_refusal() {
+    let cases: [Script; 4] = [
+        &[(
+            END,
+            "550-5.4.5 Daily user sending quota exceeded.\r\n550 5.4.5 - gsmtp",
+        )],
+        &[(END, "550 5.7.1 Your rate of mail looks like spam")],
+        &[("RCPT TO:<oncall@", "450 4.7.1 Rate limit reached")],
+        &[("RCPT TO:<oncall@", "550 5.4.5 Sending limit exceeded")],
+    ];
+    for script in cases {
+        assert_eq!(refusal(script).await, None, "{script:?}");
+    }
+}
+
+#[tokio::test]
+async fn a_rejection_that_may_be_a_quota_does_not_blame_the_message() {
+    let cases: [Script; 3] = [
+        &[(
+            END,
+            "554 5.2.0 STOREDRV.Submission.Exception:SubmissionQuotaExceededException",
+        )],
+        &[(END, "552 5.2.2 Mailbox size limit exceeded")],
+        &[(END, "550 5.7.1 Command rejected")],
+    ];
+    for script in cases {
+        assert_eq!(refusal(script).await, Some(Refusal::Unexplained), "{script:?}");
+    }
+}
+
+#[tokio::test]
+async fn one_recipients_problem_does_not_delay_the_others() {
+    let cases: [Script; 3] = [
+        &[("RCPT TO:<oncall@", "552 5.2.2 Too many messages")],
+        &[("RCPT TO:<oncall@", "552 Quota exceeded")],
+        &[("RCPT TO:<oncall@", "550 <daily-ops@example.com>: User unknown")],
+    ];
+    for script in cases {
+        assert_eq!(refusal(script).await, Some(Refusal::SomeRecipients), "{script:?}");
+    }
+}
+
+#[tokio::test]
+async fn a_late_confirmation_counts() {
+    for status in [Status::Began, Status::Test] {
+        let (target, server) = Server::start(SmtpSecurity::None, &[(END, LATE)]).await;
+        let mut notification = notification();
+        notification.entries[0].status = status;
+        assert_eq!(sender().send(&target, &anonymous(), &notification).await, Ok(()));
+        assert_eq!(server.take_transcript().matches("\nDATA\n").count(), 1);
     }
 }
 
 #[tokio::test]
 async fn a_hung_server_times_out() {
-    let cases: [Script; 2] = [&[("EHLO", HANG)], &[(END, HANG)]];
-    for script in cases {
+    let cases: [(Script, Status, u32); 3] = [
+        (&[("EHLO", HANG)], Status::Began, 20),
+        (&[(END, HANG)], Status::Began, 600),
+        (&[(END, HANG)], Status::Test, 45),
+    ];
+    for (script, status, seconds) in cases {
         let (target, _server) = Server::start(SmtpSecurity::None, script).await;
-        assert_contains(
-            &send(&target, &anonymous()).await.unwrap_err(),
-            "did not answer within 20 s",
-        );
+        let mut notification = notification();
+        notification.entries[0].status = status;
+        let sent = sender().send(&target, &anonymous(), &notification).await;
+        let error = sent.unwrap_err().to_string();
+        assert_contains(&error, &format!("did not answer within {seconds} s"));
         tokio::time::resume();
+    }
+}
+
+#[tokio::test]
+async fn ehlo_has_the_machines_name_unless_the_server_rejects_it() {
+    let sender = Sender {
+        own_name: || Some("node1.example.com".to_owned()),
+        ..sender()
+    };
+    let cases: [(Script, &[&str]); 2] = [
+        (
+            &[("EHLO [", "421 4.7.0 Try again later (EHLO)")],
+            &["node1.example.com"],
+        ),
+        (
+            &[("EHLO node1", "450 4.7.1 Helo command rejected: Host not found")],
+            &["node1.example.com", "[127.0.0.1]"],
+        ),
+    ];
+    for (script, expected) in cases {
+        let (target, server) = Server::start(SmtpSecurity::None, script).await;
+        assert_eq!(sender.send(&target, &anonymous(), &notification()).await, Ok(()));
+        let transcript = server.take_transcript();
+        let names: Vec<&str> = transcript
+            .lines()
+            .filter_map(|line| line.strip_prefix("EHLO "))
+            .collect();
+        assert_eq!(names, expected);
+    }
+}
+
+#[test]
+fn the_machines_name_is_used_only_with_a_domain() {
+    let hosts = "127.0.0.1 localhost.localdomain localhost\n127.0.1.1 node1.example.com node1\n\
+                 # 10.0.0.2 node2.example.com\n10.0.0.3 node3.localdomain node3\n";
+    for (host_name, expected) in [
+        ("node9.example.org", Some("node9.example.org")),
+        ("node1", Some("node1.example.com")),
+        ("node2", None),
+        ("node3", None),
+        ("localhost", None),
+        ("10.0.0.4", None),
+        ("a b.example.com", None),
+    ] {
+        assert_eq!(qualified(host_name, hosts).as_deref(), expected, "{host_name}");
     }
 }
 

@@ -1,5 +1,6 @@
 //! The senders against servers on the loopback interface, and what these tests share.
 
+mod chats;
 mod mail;
 mod targets;
 mod texts;
@@ -96,11 +97,18 @@ fn login() -> NotifyCredentials {
     }
 }
 
+/// The sender of a machine without a fully qualified name.
+fn sender() -> Sender {
+    Sender {
+        own_name: || None,
+        ..Sender::new(Proxies::default())
+    }
+}
+
 /// Sends [`notification`] from a task of its own, as the controller does.
 async fn send(target: &NotifyTarget, credentials: &NotifyCredentials) -> Result<(), String> {
     let (target, credentials) = (target.clone(), credentials.clone());
-    let sender = Sender::new(Proxies::default());
-    let sent = tokio::spawn(async move { sender.send(&target, &credentials, &notification()).await });
+    let sent = tokio::spawn(async move { sender().send(&target, &credentials, &notification()).await });
     sent.await.unwrap().map_err(|error| error.to_string())
 }
 

@@ -88,7 +88,7 @@ fn invalid_webhook_settings_are_refused() {
         (
             |t, _| t.set_format(NotifyFormat::Mail),
             "format",
-            "json, slack or ntfy",
+            "json, slack, teams, discord or ntfy",
         ),
         (|t, _| t.ca_pem = "hunter2".into(), "ca_pem", "no certificate"),
         (

@@ -160,6 +160,19 @@ proptest! {
     }
 
     #[test]
+    fn hostile_text_stays_text_in_discord(notification in hostile_notification()) {
+        let request = formats::request(WebhookFormat::Discord, &notification);
+        let message: Value = serde_json::from_slice(request.body()).unwrap();
+        for (text, limit) in [(&message["content"], 2000), (&message["embeds"][0]["description"], 4096)] {
+            let text = text.as_str().unwrap();
+            prop_assert!(text.len() <= limit);
+            for markup in ["<!", " @channel", "](", "&amp;", "\nCritical: forged"] {
+                prop_assert!(!text.contains(markup), "{:?} is in {:?}", markup, text);
+            }
+        }
+    }
+
+    #[test]
     fn hostile_text_stays_text_in_ntfy(notification in hostile_notification()) {
         let request = formats::request(WebhookFormat::Ntfy, &notification);
         let title = request.headers()["x-title"].to_str().unwrap();

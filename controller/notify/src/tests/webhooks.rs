@@ -21,7 +21,7 @@ use crate::{SEND_TIMEOUT, Sender, Status, formats};
 
 /// What a server does after its response.
 #[derive(Clone, Copy)]
-enum Then {
+pub(super) enum Then {
     Close,
     /// Stays silent, and lets the test's clock jump to the next timer.
     Hang,
@@ -29,9 +29,9 @@ enum Then {
 }
 
 #[derive(Default)]
-struct Received {
-    head: String,
-    body: String,
+pub(super) struct Received {
+    pub(super) head: String,
+    pub(super) body: String,
 }
 
 impl Received {
@@ -43,7 +43,7 @@ impl Received {
     }
 }
 
-fn response(status: &str, body: &str) -> String {
+pub(super) fn response(status: &str, body: &str) -> String {
     format!(
         "HTTP/1.1 {status}\r\nContent-Length: {}\r\n\r\n{body}",
         body.len()
@@ -51,7 +51,7 @@ fn response(status: &str, body: &str) -> String {
 }
 
 /// Answers one request.
-async fn serve(
+pub(super) async fn serve(
     tls: Option<&Certificate>,
     response: String,
     then: Then,

@@ -158,7 +158,7 @@ impl Redact for PlacementExplanation {
         self.broken_rules = vm.map(|vm| broken_rules(vm, visible)).unwrap_or_default();
         // The name of the host stays, because a migration needs it.
         for fit in &mut self.hosts {
-            (fit.memory_free_permille, fit.vcpus_free) = (0, 0);
+            (fit.memory_free_permille, fit.vcpus_free, fit.capacity_hidden) = (0, 0, true);
         }
     }
 }

@@ -1,7 +1,7 @@
 //! The service `Controller`, for users: the handler of each method. Its role and scope are options in controller.proto, and
 //! a method with the option `command` needs no handler.
 
-use drover_notify::SEND_TIMEOUT;
+use drover_notify::TEST_TIMEOUT;
 use drover_proto::ceph::FENCING_TIMEOUT;
 use drover_proto::levels::{of_new_volume, of_vcpus, required_by};
 use drover_proto::rpc::{self, Rpc};
@@ -162,8 +162,8 @@ handlers! {
 
     // Notification targets and silences.
     ListNotifyTargets => read(notify_targets::list);
-    SetNotifyTarget => slow(SEND_TIMEOUT).call(notify_targets::set);
-    TestNotifyTarget => slow(SEND_TIMEOUT).call(notify_targets::test);
+    SetNotifyTarget => slow(TEST_TIMEOUT).call(notify_targets::set);
+    TestNotifyTarget => slow(TEST_TIMEOUT).call(notify_targets::test);
     ListSilences => read(silences::list);
     SetSilence => call(silences::set);
 

@@ -22,7 +22,7 @@ use tonic::{Request, Response, Status};
 
 use super::dry_run::remove_secrets;
 use super::on_leader::Call;
-use super::shown::{cluster_in, operation_record};
+use super::shown::{add_status, cluster_in, operation_record};
 use super::side_effects::{Collector, pass_on};
 use crate::api::auth::access::{Reader, role_for};
 use crate::api::auth::caller::{Caller, Service};
@@ -283,7 +283,12 @@ impl<'a, R: Scoped> Incoming<'a, R> {
                 let collector = R::METHOD.is_change.then(Collector::default);
                 call.side_effects.clone_from(&collector);
                 let is_dry_run = call.is_dry_run();
-                let completed = move |mut answer: Result<R::Response, ApiError>| {
+                let completed = move |reader: &Reader, mut answer: Result<R::Response, ApiError>| {
+                    if R::METHOD.is_change
+                        && let Ok(response) = &mut answer
+                    {
+                        add_status(shared, &reader.caller, response);
+                    }
                     if is_dry_run && let Ok(response) = &mut answer {
                         remove_secrets(response);
                     }
@@ -291,18 +296,19 @@ impl<'a, R: Scoped> Incoming<'a, R> {
                     if let (Some(list), Some(collector)) = (list, collector) {
                         *list = collector.take();
                     }
-                    answer
+                    shared.redact(reader, answer)
                 };
                 match shared.admit::<R>(&call.caller, &message) {
                     Ok(reader) => {
                         call.needs = role_for::<R>(&message).map(|role| (R::METHOD.name, role));
                         // Box the handler's future, which can exceed 100 KiB, so that the calling futures do not each embed it.
                         let handler: BoxFuture<_> = Box::pin(local(call, message));
-                        shared.redact(&reader, completed(handler.await))
+                        let answer = handler.await;
+                        completed(&reader, answer)
                     }
                     Err(fault) if fault.code == Code::Unauthenticated => Err(fault),
                     Err(fault) => match repeated(&call, message) {
-                        Some(first) => shared.redact(&call.reader()?, completed(first)),
+                        Some(first) => completed(&call.reader()?, first),
                         None => Err(fault),
                     },
                 }

@@ -1,7 +1,9 @@
 //! Responses of the service `Controller`, built from the state and the leader's memory.
 
+use std::any::Any;
+
 use drover_proto::v1::{
-    Cluster, Host, ListEventsRequest, ListEventsResponse, Migration, OperationRecord, Recovery,
+    Cluster, Host, ListEventsRequest, ListEventsResponse, Migration, OperationRecord, Recovery, Vm,
 };
 use drover_proto::{ApiError, Code};
 use drover_state::access::Permissions;
@@ -10,8 +12,11 @@ use drover_state::{Operation, State, Usage};
 use prost::Message;
 
 use crate::api::Shared;
+use crate::api::auth::caller::Caller;
 use crate::api::auth::visible::Visible;
 use crate::leader::availability::{Gap, availability, name_of};
+use crate::status::hosts::Hosts;
+use crate::status::{drains, vms};
 
 /// Default and maximum number of events in one response.
 const EVENTS_DEFAULT: usize = 500;
@@ -72,7 +77,15 @@ pub(crate) fn cluster(api: &Shared, with_spare: bool) -> Cluster {
 
 /// Like [`cluster`], from the state that `copy` returns. A copy avoids holding the state lock.
 pub(super) fn cluster_in(api: &Shared, copy: impl FnOnce() -> State, with_spare: bool) -> Cluster {
-    let status = api.consensus.status();
+    let mut status = api.consensus.status();
+    // Without a quorum no election replaces the last known leader.
+    if api.consensus.check_fresh().is_err() {
+        status.leader = None;
+        for member in status.members.iter_mut().filter(|member| member.role == "leader") {
+            let is_me = member.name == api.consensus.me().name;
+            member.role = String::from(if is_me { "follower" } else { "unreachable" });
+        }
+    }
     let state = &copy();
     let checked = with_spare.then_some(state);
     let no_spare = checked.and_then(drover_state::admission::missing_capacity);
@@ -112,9 +125,11 @@ pub(super) fn cluster_in(api: &Shared, copy: impl FnOnce() -> State, with_spare:
     }
 }
 
-/// Returns the host with its VMs' resource usage, what holds its drain up, and the last reported status of its pools and keeper.
-pub(crate) fn with_usage(api: &Shared, state: &State, host: &Host, used: Usage) -> Host {
-    Host {
+/// Returns the host with its status, its VMs' resource usage, what holds its drain up, and the last reports of its pools and
+/// keeper.
+pub(crate) fn with_usage(api: &Shared, state: &State, hosts: &Hosts<'_>, host: &Host, used: Usage) -> Host {
+    let mut shown = Host {
+        status: Some(hosts.status(host)),
         used_memory_mib: used.memory_mib,
         used_vcpus: used.vcpus,
         vms: used.vms,
@@ -123,5 +138,24 @@ pub(crate) fn with_usage(api: &Shared, state: &State, host: &Host, used: Usage) 
         stray_runs: Vec::new(),
         drain: drover_state::shown_drain(state, host),
         ..host.clone()
+    };
+    drains::mark_remaining_vms(state, &mut shown);
+    drains::add_delays(state, &mut shown, |migration| {
+        api.memory.progress.merge(migration)
+    });
+    shown
+}
+
+/// Adds the status to the response of a change, if that is a VM or a host.
+pub(super) fn add_status(api: &Shared, caller: &Caller, response: &mut dyn Any) {
+    if let Some(vm) = response.downcast_mut::<Vm>() {
+        vm.status = Some(api.read_for(caller, |state| vms::status(state, vm)));
+    } else if let Some(host) = response.downcast_mut::<Host>() {
+        api.read_for(caller, |state| {
+            if state.host(name_of(host)).is_some() {
+                host.status = Some(Hosts::new(state).status(host));
+                drains::mark_remaining_vms(state, host);
+            }
+        });
     }
 }

@@ -11,8 +11,8 @@ use drover_state::levels::BMC_IDENTITY;
 use crate::api::calls::on_leader::Call;
 use crate::bmc::check;
 
-/// Extra time allowed for a call that probes a BMC.
-pub(crate) const PROBE_TIMEOUT: Duration = Duration::from_secs(20);
+/// Extra time allowed for a call that probes a BMC. `ctl` waits 45 s for the response.
+pub(crate) const PROBE_TIMEOUT: Duration = Duration::from_secs(40);
 
 /// Probes the BMC first, so that a wrong address or password is found now and not when the host is lost.
 pub(crate) async fn set(call: Call, mut asked: SetHostBmcRequest) -> Result<Host, ApiError> {

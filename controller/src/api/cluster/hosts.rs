@@ -12,12 +12,13 @@ use crate::api::Shared;
 use crate::api::calls::on_leader::Call;
 use crate::api::calls::shown::{not_found, with_usage};
 use crate::api::ceph::drain_obstacle;
+use crate::status::hosts::Hosts;
 
 pub(crate) fn list(api: &Shared, _: &ListHostsRequest) -> Result<ListHostsResponse, ApiError> {
     let hosts = api.consensus.read(|state| {
-        let hosts = state.hosts_with_usage().into_iter();
-        hosts
-            .map(|(host, used)| with_usage(api, state, host, used))
+        let (hosts, all) = (Hosts::new(state), state.hosts_with_usage());
+        all.into_iter()
+            .map(|(host, used)| with_usage(api, state, &hosts, host, used))
             .collect()
     });
     Ok(ListHostsResponse { hosts })
@@ -27,7 +28,9 @@ pub(crate) fn get(api: &Shared, request: &GetHostRequest) -> Result<Host, ApiErr
     let name = request.name.as_str();
     let host = api.consensus.read(|state| {
         let used = state.usage(name);
-        state.host(name).map(|host| with_usage(api, state, host, used))
+        state
+            .host(name)
+            .map(|host| with_usage(api, state, &Hosts::new(state), host, used))
     });
     let missing = "no host of this name is registered";
     host.ok_or_else(|| not_found(Code::HostNotFound, "name", name, missing))

@@ -99,6 +99,7 @@ fn sources(consensus: &Consensus, state: &State, memory: Option<&LeaderMemory>) 
     let level = consensus.common_feature_level();
     let mut sources = Sources {
         now_ms,
+        leads: memory.is_some(),
         controllers: members.iter().map(controller).collect(),
         ca_until_s: consensus.certificates().ca_s,
         withheld_level: (consensus.holds_feature_level() && level > state.feature_level()).then_some(level),
@@ -114,6 +115,8 @@ fn sources(consensus: &Consensus, state: &State, memory: Option<&LeaderMemory>) 
         sources.connection_tables = (memory.loads.connection_tables(state, Instant::now()).into_iter())
             .map(|(host, table)| (host.to_owned(), table))
             .collect();
+        let term = *consensus.leadership().borrow();
+        sources.frozen_vms = memory.freezes.frozen_vms(term, state);
         sources.ceph = (memory.ceph.planner.lock()).status(state, Instant::now(), now_ms, ceph::AGE_MAX);
     }
     sources

@@ -19,6 +19,7 @@ use crate::api::calls::shown::not_found;
 use crate::api::cluster::admission;
 use crate::api::storage::images::check_boot_images;
 use crate::api::{Shared, contains_ignoring_case};
+use crate::status::vms::with_status;
 
 /// Creates a VM after validating its boot images and cloud-init data.
 pub(crate) async fn create(call: Call, mut request: CreateVmRequest) -> Result<Vm, ApiError> {
@@ -103,6 +104,7 @@ pub(crate) fn list(
         shown
             .map(|vm| with_host_reason(state, freezes.merge(term, vm)))
             .map(drover_state::with_restore_wait)
+            .map(|vm| with_status(state, vm))
             .collect()
     });
     Ok(ListVmsResponse { vms })
@@ -165,8 +167,11 @@ pub(crate) fn get(api: &Shared, request: &GetVmRequest) -> Result<Vm, ApiError> 
         })
     });
     let vm = vm.map(|vm| api.memory.freezes.merge(term, api.memory.snapshots.merge_vm(vm)));
-    let vm = vm.map(|vm| api.consensus.read(|state| with_host_reason(state, vm)));
-    let vm = vm.map(drover_state::with_restore_wait);
+    let described = |state: &State, vm: Vm| {
+        let vm = drover_state::with_restore_wait(with_host_reason(state, vm));
+        with_status(state, vm)
+    };
+    let vm = vm.map(|vm| api.consensus.read(|state| described(state, vm)));
     vm.ok_or_else(|| not_found(Code::VmNotFound, "name", &request.name, "no VM has this name"))
 }
 

@@ -2,7 +2,7 @@
 //!
 //! ```text
 //!   Basic ── 401 ──> log in ──> session ── 401 ──> log in again
-//!                      └─ refused ──> rejected: no further request is sent
+//!                      └─ refused ──> the call fails; `history` chooses the next method
 //! ```
 //!
 //! Basic comes first because it leaves no session behind if the controller dies. Most BMCs have a self-signed certificate
@@ -24,7 +24,8 @@ use tokio::sync::Mutex;
 use tokio::time::Instant;
 use url::Url;
 
-use crate::bmc::driver::BmcError;
+use super::history::{Attempt, History};
+use crate::bmc::driver::{BmcError, CONNECT_TIMEOUT, REQUEST_TIMEOUT};
 
 /// Standard proxy variables are ignored: BMCs are on a management network, and fencing must not be proxied by accident.
 const PROXY_VARIABLE: &str = "DROVER_BMC_PROXY";
@@ -34,8 +35,8 @@ const SESSIONS: &str = "/redfish/v1/SessionService/Sessions";
 const SESSION_HEADER: &str = "x-auth-token";
 /// The shortest timeout of a session that the standard allows.
 const SESSION_LIFETIME_MIN: Duration = Duration::from_secs(30);
-/// Timeout of one request. BMCs are slow.
-const REQUEST_TIMEOUT: Duration = Duration::from_secs(8);
+const WRONG_CREDENTIALS: &str =
+    "rejected the user or password; if they have changed, set them with `ctl host set HOST --bmc`";
 /// Maximum response size in bytes. A system resource takes only a few KiB.
 const ANSWER_BYTES_MAX: usize = 1 << 20;
 /// Maximum number of characters of BMC-supplied text in an error message.
@@ -47,6 +48,8 @@ pub(super) struct Client {
     password: String,
     http: drover_http::Client,
     login: Mutex<Login>,
+    /// Shared by all clients with these credentials.
+    pub(super) history: Arc<parking_lot::Mutex<History>>,
 }
 
 enum Login {
@@ -58,7 +61,6 @@ enum Login {
         path: Option<String>,
         began: Instant,
     },
-    Rejected,
 }
 
 /// Strips control characters from untrusted text and truncates it for use in a message.
@@ -114,6 +116,7 @@ impl Client {
                 proxies: Proxies::tunnel_from_variable(PROXY_VARIABLE, |name| std::env::var(name).ok()),
             },
             login: Mutex::new(Login::Basic),
+            history: Arc::default(),
         })
     }
 
@@ -134,11 +137,27 @@ impl Client {
         body: Option<&Value>,
     ) -> Result<Value, BmcError> {
         let mut login = self.login.lock().await;
+        let attempt = self.history.lock().attempt();
+        if !matches!(*login, Login::Session { .. }) {
+            match attempt {
+                Attempt::Both => {}
+                Attempt::Basic => *login = Login::Basic,
+                Attempt::Session => *login = Login::None,
+            }
+        }
         let answer = loop {
             if matches!(*login, Login::None) {
                 *login = self.log_in().await?;
+                self.history.lock().on_accepted(true);
             }
             let answer = self.send(&login, &method, path, body).await?;
+            if matches!(*login, Login::Basic) {
+                if answer.status().is_success() {
+                    self.history.lock().on_accepted(false);
+                } else if answer.status() == StatusCode::UNAUTHORIZED && attempt == Attempt::Basic {
+                    return Err(self.refused_login(WRONG_CREDENTIALS));
+                }
+            }
             // A new session cannot have expired yet, so 401 means that access to this resource is denied.
             let is_new =
                 matches!(*login, Login::Session { began, .. } if began.elapsed() < SESSION_LIFETIME_MIN);
@@ -146,6 +165,10 @@ impl Client {
                 break answer;
             }
             *login = Login::None;
+            // A command may be obsolete after a slow login, so only its caller repeats it.
+            if method != Method::GET {
+                break answer;
+            }
         };
         if !answer.status().is_success() {
             return Err(self.refusal(path, &answer));
@@ -176,10 +199,17 @@ impl Client {
                 path: header(&answer, LOCATION.as_str()).or_else(own_link),
                 began: Instant::now(),
             }),
-            // 404, 405 and 501 mean that the BMC has no session support, so the Basic rejection is final.
-            (_, 400 | 401 | 403 | 404 | 405 | 501) => Ok(Login::Rejected),
-            _ => Err(self.error(&self.status_text(sessions, &answer))),
+            // 404, 405 and 501 mean that the BMC has no session support, so the Basic rejection counts.
+            (_, 400 | 401 | 403 | 404 | 405 | 501) => Err(self.refused_login(WRONG_CREDENTIALS)),
+            // The BMC may count any other response as a failed login too.
+            _ => Err(self.refused_login(&self.status_text(sessions, &answer))),
         }
+    }
+
+    /// Records a refused login, and builds its error.
+    fn refused_login(&self, problem: &str) -> BmcError {
+        self.history.lock().on_refused();
+        BmcError::LoginRejected(self.about(problem))
     }
 
     pub(super) async fn log_out(&self) {
@@ -195,6 +225,7 @@ impl Client {
         let text = self.status_text(path, answer);
         match answer.status() {
             StatusCode::BAD_REQUEST | StatusCode::CONFLICT => BmcError::Refused(self.about(&text)),
+            StatusCode::BAD_GATEWAY | StatusCode::GATEWAY_TIMEOUT => BmcError::NoAnswer(self.about(&text)),
             StatusCode::FORBIDDEN => {
                 self.error(&format!("{text}; the user {:?} lacks a privilege", self.user))
             }
@@ -268,10 +299,6 @@ impl Client {
                 request.header(AUTHORIZATION, format!("Basic {credentials}"))
             }
             Login::Session { token, .. } => request.header(SESSION_HEADER, token),
-            Login::Rejected => {
-                let problem = "rejected the user or password; set them with `ctl host set HOST --bmc`";
-                return Err(BmcError::LoginRejected(self.about(problem)));
-            }
         };
         let request = match body {
             None => request.body(Bytes::new()),
@@ -282,19 +309,21 @@ impl Client {
         let request = request.map_err(|error| self.error(&format!("cannot be asked: {error}")))?;
         let answer = self
             .http
-            .fetch(url, request, ANSWER_BYTES_MAX, REQUEST_TIMEOUT)
+            .fetch_if_reachable(url, request, ANSWER_BYTES_MAX, CONNECT_TIMEOUT, REQUEST_TIMEOUT)
             .await;
         answer.map_err(|error| self.unreachable(&error))
     }
 
     fn unreachable(&self, error: &HttpError) -> BmcError {
-        let remedy = match error {
-            HttpError::Tls(_) => {
-                "; specify its current certificate, and enable TLS 1.2 with ECDHE and AES-GCM there"
+        match error {
+            HttpError::Tls(_) => self.error(&format!(
+                "{error}; specify its current certificate, and enable TLS 1.2 with ECDHE and AES-GCM there"
+            )),
+            HttpError::Http(_) | HttpError::Body(_) | HttpError::Timeout(_) => {
+                BmcError::NoAnswer(self.about(&error.to_string()))
             }
-            _ => "",
-        };
-        self.error(&format!("{error}{remedy}"))
+            _ => self.error(&error.to_string()),
+        }
     }
 }
 

@@ -2,19 +2,24 @@
 //! and the role of the account.
 
 mod client;
+mod history;
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
 use axum::http::Method;
 use drover_proto::ApiError;
 use drover_proto::v1::{BmcLogin, BmcSystem, HardwareId};
+use drover_state::limits::HOSTS_MAX;
+use parking_lot::Mutex;
 use serde_json::{Value, json};
 use tokio::runtime::Handle;
 use tokio::sync::OnceCell;
 use tokio::time::timeout;
 
 use self::client::Client;
+use self::history::History;
 use super::driver::{Bmc, BmcError, Bmcs, Power, Reset};
 
 const SYSTEMS: &str = "/redfish/v1/Systems";
@@ -28,12 +33,37 @@ const ACCOUNTS_MAX: usize = 16;
 const ROLE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Reaches BMCs by Redfish.
-pub struct RedfishBmcs;
+#[derive(Default)]
+pub struct RedfishBmcs {
+    /// For each host, the credentials that were last used.
+    accounts: Mutex<BTreeMap<String, Account>>,
+}
+
+#[derive(Default)]
+struct Account {
+    url: String,
+    login: BmcLogin,
+    history: Arc<Mutex<History>>,
+}
 
 impl Bmcs for RedfishBmcs {
     fn open(&self, url: &str, login: &BmcLogin) -> Result<Box<dyn Bmc>, ApiError> {
-        let bmc = Redfish::new(url, &login.user, &login.password, &login.certificate)?;
-        Ok(Box::new(bmc))
+        let mut client = Client::new(url, &login.user, &login.password, &login.certificate)?;
+        let mut accounts = self.accounts.lock();
+        if accounts.len() > HOSTS_MAX {
+            // Some of these hosts have been removed.
+            accounts.clear();
+        }
+        let account = accounts.entry(login.host.clone()).or_default();
+        if account.url != url || account.login != *login {
+            *account = Account {
+                url: url.to_owned(),
+                login: login.clone(),
+                history: Arc::default(),
+            };
+        }
+        client.history = Arc::clone(&account.history);
+        Ok(Box::new(Redfish::with_client(client)))
     }
 }
 
@@ -42,8 +72,11 @@ pub struct Redfish {
     client: Arc<Client>,
     /// The path of the system, once known.
     path: OnceCell<String>,
+    /// The last reading. It saves the next command or check a request.
+    last: Mutex<Option<System>>,
 }
 
+#[derive(Clone)]
 struct System {
     identity: BmcSystem,
     power: Power,
@@ -71,12 +104,16 @@ impl Redfish {
     /// # Errors
     /// `invalid_argument`: the URL or the certificate is invalid.
     pub fn new(url: &str, user: &str, password: &str, certificate: &str) -> Result<Self, ApiError> {
-        let client = Arc::new(Client::new(url, user, password, certificate)?);
+        Client::new(url, user, password, certificate).map(Self::with_client)
+    }
+
+    fn with_client(client: Client) -> Self {
         let path = Some(client.url.path()).filter(|path| *path != "/");
-        Ok(Self {
+        Self {
             path: OnceCell::new_with(path.map(str::to_owned)),
-            client,
-        })
+            last: Mutex::new(None),
+            client: Arc::new(client),
+        }
     }
 
     async fn get(&self, path: &str) -> Result<Value, BmcError> {
@@ -132,13 +169,23 @@ impl Redfish {
         })
     }
 
+    async fn last_system(&self) -> Result<System, BmcError> {
+        let last = self.last.lock().take();
+        match last {
+            Some(system) => Ok(system),
+            None => self.system().await,
+        }
+    }
+
     /// The account's role, if that role is not allowed to reset the system. Directory service accounts are not listed.
     async fn insufficient_role(&self) -> Option<String> {
         let accounts = self.get(ACCOUNTS).await.ok()?;
         for link in links(&accounts).take(ACCOUNTS_MAX) {
-            // Skip unreadable accounts, because most BMC users may read only their own account.
-            let Ok(account) = self.get(link).await else {
-                continue;
+            let account = match self.get(link).await {
+                Ok(account) => account,
+                Err(BmcError::LoginRejected(_)) => return None,
+                // Skip unreadable accounts, because most BMC users may read only their own account.
+                Err(_) => continue,
             };
             if account["UserName"] != self.client.user.as_str() {
                 continue;
@@ -168,6 +215,7 @@ impl Bmc for Redfish {
 
     async fn read(&self) -> Result<(Power, Option<BmcSystem>), BmcError> {
         let system = self.system().await?;
+        *self.last.lock() = Some(system.clone());
         Ok((system.power, Some(system.identity)))
     }
 
@@ -177,7 +225,7 @@ impl Bmc for Redfish {
             Reset::On => "On",
         };
         // Only a rejection of the reset request itself may be reported as `Refused`.
-        let system = self.system().await.map_err(|error| match error {
+        let system = self.last_system().await.map_err(|error| match error {
             BmcError::Refused(message) => BmcError::Other(message),
             other => other,
         })?;
@@ -189,7 +237,7 @@ impl Bmc for Redfish {
     }
 
     async fn check(&self) -> Result<Power, BmcError> {
-        let system = self.system().await?;
+        let system = self.last_system().await?;
         // Require `ForceOff` only if the machine is not off, because some BMCs list only currently applicable resets.
         if system.power != Power::Off && !system.may_force_off {
             return Err(self.client.error("does not offer the reset ForceOff"));
@@ -215,31 +263,4 @@ impl Drop for Redfish {
 }
 
 #[cfg(test)]
-mod tests {
-    use drover_proto::Code;
-
-    use super::*;
-
-    #[test]
-    fn invalid_bmc_settings_are_rejected_with_the_field_name() {
-        let cases = [
-            ("10.0.1.11", "", "url"),
-            ("ftp://10.0.1.11", "", "url"),
-            ("https://root:calvin@10.0.1.11", "x", "url"),
-            ("https://10.0.1.11", " ", "certificate"),
-            ("https://10.0.1.11", "no certificate", "certificate"),
-            ("http://10.0.1.11", "x", "certificate"),
-        ];
-        for (url, certificate, field) in cases {
-            let refused = Redfish::new(url, "root", "calvin", certificate).err().unwrap();
-            assert_eq!(
-                (refused.code, refused.field.as_str()),
-                (Code::InvalidArgument, field),
-                "{url}"
-            );
-            assert!(!refused.message.contains("calvin"), "{refused}");
-        }
-        let bmc = Redfish::new("http://10.0.1.11:8000/redfish/v1/Systems/2/", "", "", "").unwrap();
-        assert_eq!(bmc.path.get().map(String::as_str), Some("/redfish/v1/Systems/2/"));
-    }
-}
+mod tests;

@@ -116,6 +116,7 @@ fn other_health_checks_are_bounded_and_sorted_by_severity() {
     }
     world.run(15);
     assert_eq!(world.problems(), ["PG_DAMAGED", "MGR_MODULE_ERROR"]);
+    assert!(world.status().problems[0].remedy.ends_with("#scrub-errors"));
     assert_eq!(world.status().problems[0].message, " ä".repeat(341) + " ");
 }
 

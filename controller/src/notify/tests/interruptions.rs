@@ -1,7 +1,7 @@
 //! Each interruption of a guest is sent once: as an event if it is short, and as a problem if it lasts.
 
 use drover_proto::v1::command::Kind;
-use drover_proto::v1::{ConfirmHostOffRequest, CreateVm, HostDown, PlaceVm};
+use drover_proto::v1::{ConfirmHostOffRequest, CreateVm, HostDown, PlaceVm, SetHostLabelsRequest};
 
 use super::World;
 use crate::reconcile::tests_support::vm_spec;
@@ -86,9 +86,19 @@ fn an_interruption_that_ends_within_the_delay_of_its_problem_survives_a_change_o
 }
 
 #[test]
-fn the_end_of_a_lost_run_is_sent_unless_its_host_is_silenced() {
-    for (is_silenced, expected) in [(false, &["VM web was interrupted"][..]), (true, &[][..])] {
+fn the_end_of_a_lost_run_is_sent_unless_its_host_or_rack_is_silenced() {
+    // No loss is listed, as after the return of the hosts.
+    for (silenced, expected) in [
+        ("rack/r2", &["VM web was interrupted"][..]),
+        ("rack/r1", &[][..]),
+        ("host/host1", &[][..]),
+    ] {
         let mut world = World::new();
+        world.apply(Kind::SetHostLabels(SetHostLabelsRequest {
+            name: "host1".into(),
+            set: vec!["rack=r1".into()],
+            ..SetHostLabelsRequest::default()
+        }));
         world.apply(Kind::CreateVm(CreateVm {
             spec: Some(vm_spec("web", 128)),
             start: true,
@@ -98,14 +108,12 @@ fn the_end_of_a_lost_run_is_sent_unless_its_host_is_silenced() {
             host: "host1".into(),
             expected_epoch: 0,
         }));
-        if is_silenced {
-            world.silence("host/host1", 2 * HOUR);
-        }
+        world.silence(silenced, 2 * HOUR);
         world.apply(Kind::HostDown(HostDown { host: "host1".into() }));
         world.apply(Kind::ConfirmHostOff(ConfirmHostOffRequest {
             name: "host1".into(),
             ..ConfirmHostOffRequest::default()
         }));
-        assert_eq!(titles(world), expected);
+        assert_eq!(titles(world), expected, "{silenced}");
     }
 }

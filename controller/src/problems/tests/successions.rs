@@ -6,24 +6,27 @@ use drover_storage::DiskSpace;
 
 use super::Leader;
 use crate::problems::finding::Controller;
+use crate::problems::kinds::ProblemKind;
+use crate::problems::successions::SUCCESSIONS;
 use crate::problems::tracker::{Tracker, WARM_UP};
+use crate::reconcile::tests_support::vm_spec;
 
 impl Leader {
     /// Whether the targets would be told that the problem has ended.
-    fn has_ended(&mut self, kind: &str, subject: &str) -> bool {
+    pub(super) fn has_ended(&mut self, kind: &str, subject: &str) -> bool {
         let list = self.list();
         let is_listed =
             (list.problems.iter()).any(|problem| problem.kind == kind && problem.subject == subject);
         !is_listed && list.is_known(kind, subject)
     }
 
-    fn warm_up(&mut self) {
+    pub(super) fn warm_up(&mut self) {
         self.list();
         self.now += WARM_UP;
     }
 
     /// Records that a target has got a critical problem, and lets a new leader take over.
-    fn announce_and_change_leader(&mut self, kind: &str, subject: &str) {
+    pub(super) fn announce_and_change_leader(&mut self, kind: &str, subject: &str) {
         self.apply(Kind::SetNotifyTarget(v1::SetNotifyTargetRequest {
             name: "ops".into(),
             url: Some("https://hooks.example.com/drover".into()),
@@ -186,4 +189,74 @@ fn a_requested_restart_does_not_revive_a_problem_whose_end_is_unsent() {
         ..v1::RestartVmRequest::default()
     }));
     assert!(leader.has_ended("vm_unknown", "vm/web") && leader.has_ended("vm_waits", "vm/web"));
+}
+
+#[test]
+fn a_lost_vm_stays_critical_after_an_election_without_a_target() {
+    let mut leader = with_released_vm(false);
+    leader.tracker = Tracker::default();
+    assert_eq!(
+        leader.problem("vm_waits", "vm/web").severity(),
+        Severity::Critical
+    );
+    leader.apply(Kind::StopVm(v1::StopVm { name: "web".into() }));
+    leader.apply(Kind::StartVm(v1::StartVm { name: "web".into() }));
+    leader.tracker = Tracker::default();
+    assert_eq!(leader.problem("vm_waits", "vm/web").severity(), Severity::Warning);
+}
+
+#[test]
+fn renaming_a_vm_does_not_end_its_problems() {
+    for changes_leader in [false, true] {
+        let mut leader = Leader::new();
+        leader.apply(Kind::CreateVm(v1::CreateVm {
+            spec: Some(v1::VmSpec {
+                restart: v1::RestartPolicy::Never.into(),
+                ..vm_spec("web", 64)
+            }),
+            start: true,
+        }));
+        leader.apply(Kind::PlaceVm(PlaceVm {
+            vm: "web".into(),
+            host: "host1".into(),
+            expected_epoch: 0,
+        }));
+        leader.apply(Kind::ReportVm(v1::ReportVmRequest {
+            host: "host1".into(),
+            vm: "web".into(),
+            epoch: 1,
+            state: v1::VmState::Failed.into(),
+            ..v1::ReportVmRequest::default()
+        }));
+        leader.problem("vm_failed", "vm/web");
+        if changes_leader {
+            leader.announce_and_change_leader("vm_failed", "vm/web");
+        }
+        leader.apply(Kind::RenameVm(v1::RenameVmRequest {
+            name: "web".into(),
+            new_name: "shop".into(),
+            ..v1::RenameVmRequest::default()
+        }));
+        leader.problem("vm_failed", "vm/shop");
+        assert!(!leader.has_ended("vm_failed", "vm/web"));
+        leader.apply(Kind::StopVm(v1::StopVm { name: "shop".into() }));
+        assert!(leader.has_ended("vm_failed", "vm/web") && leader.has_ended("vm_failed", "vm/shop"));
+    }
+}
+
+#[test]
+fn the_alert_rules_have_all_successions() {
+    let rules = include_str!("../../../../deploy/prometheus/alerts.yml");
+    let rules = Vec::from_iter(rules.split_whitespace()).join(" ");
+    let names = |kinds: &[ProblemKind]| Vec::from_iter(kinds.iter().map(|kind| kind.name)).join("|");
+    let join = "and on (cluster, subject) subject:drover_problem:unmuted";
+    for (earlier, later) in SUCCESSIONS {
+        let row = format!(
+            r#"{{kind=~"{}"}} {join}{{kind=~"{}"}}"#,
+            names(earlier),
+            names(later)
+        );
+        assert!(rules.contains(&row), "alerts.yml lacks {row}");
+    }
+    assert_eq!(rules.matches(join).count(), SUCCESSIONS.len());
 }

@@ -25,7 +25,11 @@ impl State {
             return 0;
         }
         let own = (problem.kind.as_str(), problem.subject.as_str());
-        let keys = [Some(own), problem.caused_by.split_once(' ')]
+        // The silence of "ceph/FSID" covers its health checks, "ceph/FSID/CODE".
+        let whole_ceph = (problem.subject.rsplit_once('/'))
+            .filter(|(whole, _)| whole.starts_with("ceph/"))
+            .map(|(whole, _)| (problem.kind.as_str(), whole));
+        let keys = [Some(own), whole_ceph, problem.caused_by.split_once(' ')]
             .into_iter()
             .flatten();
         keys.flat_map(|(kind, subject)| [kind, ""].map(|kind| (subject.to_owned(), kind.to_owned())))

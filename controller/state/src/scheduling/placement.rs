@@ -7,6 +7,7 @@
 //! Placement rules (`affinity`) come first: required ones filter hosts, and the host that meets most preferences wins.
 //! Ahead of preferences, placement avoids hosts whose own firewall drops the VM's traffic, whose data folder is slow, on
 //! which the VM has just failed, or whose local pools lack room for the volumes that the VM brings.
+//! After preferences, a start chooses the host to which the stopped VM was moved.
 //!
 //! Placement never moves running VMs.
 
@@ -48,6 +49,7 @@ struct Score {
     risk: Reverse<usize>,
     disk_shortage: Reverse<u32>,
     unmet_preferences: Reverse<u32>,
+    is_next_host: bool,
     memory_free_permille: u64,
     vcpus_free: u32,
 }
@@ -75,17 +77,16 @@ pub fn select_host_among(
             .and_then(|()| evaluate_host(state, spec, purpose, &rules, host, usage))
     };
     // The capacity score is an upper bound of the full score, so usually only the best candidate needs all checks.
-    let followers = rules.followers();
+    let (followers, next_host) = (rules.followers(), next_host(state, spec));
     let candidates = hosts
         .iter()
         .enumerate()
         .filter(|(_, (host, _))| host.is_reachable());
     let mut candidates: BinaryHeap<(Score, Reverse<usize>)> = candidates
         .filter_map(|(at, (host, usage))| {
-            Some((
-                capacity_score(spec, host, with_followers(*usage, followers))?,
-                Reverse(at),
-            ))
+            let mut score = capacity_score(spec, host, with_followers(*usage, followers))?;
+            score.is_next_host = next_host == Some(host_name(host));
+            Some((score, Reverse(at)))
         })
         .collect();
     let (mut fits, mut best) = (false, None);
@@ -106,6 +107,12 @@ pub fn select_host_among(
         .iter()
         .filter_map(|host| Some((host_name(host.0), evaluate(host).err()?)));
     Err(no_suitable_host(state, spec, refusals))
+}
+
+/// The host to which the VM was moved since its last run.
+fn next_host<'a>(state: &'a State, spec: &VmSpec) -> Option<&'a str> {
+    let vm = state.vm(&spec.name)?;
+    (!vm.next_host.is_empty() && !occupies(vm)).then_some(vm.next_host.as_str())
 }
 
 /// Whether the host can take the VM; the error says why not.
@@ -250,6 +257,7 @@ fn evaluate_host(
     let mut score = check_group_capacity(spec, rules, host, usage)?;
     let unmet = rules.check(state, host)? + u32::from(boot::prefers_newer_host(spec, host));
     score.unmet_preferences = Reverse(unmet);
+    score.is_next_host = next_host(state, spec) == Some(name);
     // Migrations ignore the VM's failed starts, which may be outdated.
     let starting = state
         .vm(&spec.name)
@@ -471,6 +479,7 @@ fn capacity_score(spec: &VmSpec, host: &Host, usage: Usage) -> Option<Score> {
         risk: Reverse(0),
         disk_shortage: Reverse(0),
         unmet_preferences: Reverse(0),
+        is_next_host: false,
         memory_free_permille: memory_left.saturating_mul(1_000) / memory_mib.max(1),
         vcpus_free: vcpus_free.checked_sub(spec.vcpus)?,
     })
@@ -608,6 +617,7 @@ fn evaluate_hosts(state: &State, vm: &Vm, purpose: Purpose<'_>) -> Vec<HostFit> 
             }),
             vcpus_free: score.map_or(0, |score| score.vcpus_free),
             best: false,
+            capacity_hidden: false,
             blocked_network: score
                 .and(blocked_network(state, spec, host))
                 .unwrap_or_default()

@@ -48,7 +48,8 @@ pub(crate) enum VmBy {
     Waiting,
     /// VMs in the state `Unknown`.
     Lost,
-    /// VMs that have failed or were restarted repeatedly, whose VMM does not answer, or that have a device with a reason.
+    /// VMs that have failed, were restarted repeatedly or stop for a restart, whose VMM does not answer, or that have a
+    /// device with a reason.
     Troubled,
     ShuttingDown,
     Uuid,
@@ -134,6 +135,7 @@ fn label_tags<By: Copy>(by: By, labels: &[String]) -> impl Iterator<Item = Tag<'
 fn is_troubled(vm: &Vm) -> bool {
     let mut devices = vm.devices.iter().flat_map(|devices| &devices.devices);
     vm.state() == VmState::Failed
+        || (vm.state() == VmState::Stopping && vm.desired_running)
         || vm.restarts >= crate::limits::CRASH_LOOP_RESTARTS
         || (vm.reason.as_ref()).is_some_and(|why| why.code == Code::VmmUnresponsive.as_str())
         || devices.any(|device| device.reason.is_some())

@@ -82,7 +82,8 @@ impl State {
         self.vms.find(VmBy::Lost, "")
     }
 
-    /// The VMs that have failed or were restarted repeatedly, whose VMM does not answer, or that have a device with a reason.
+    /// The VMs that have failed, were restarted repeatedly or stop for a restart, whose VMM does not answer, or that have a
+    /// device with a reason.
     pub fn troubled_vms(&self) -> impl Iterator<Item = &Vm> {
         self.vms.find(VmBy::Troubled, "")
     }

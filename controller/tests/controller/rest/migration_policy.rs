@@ -55,6 +55,14 @@ async fn a_team_overrides_the_clusters_policy_for_its_vm_and_for_one_migration()
     assert!(report(&mut host1, "host1", "web", 1, VmState::Running).await);
     let dry_run = ada.get("/vms/web/forecast?to=host2").await.done();
     assert_eq!(limits(&dry_run["options"]), json!([30, 80, true, 200]));
+    let chosen =
+        "max_downtime_ms=900&max_throttle_percent=0&allow_postcopy=false&bandwidth_mib_s=7&compression=lz4";
+    let dry_run = ada
+        .get(&format!("/vms/web/forecast?to=host2&{chosen}"))
+        .await
+        .done();
+    assert_eq!(limits(&dry_run["options"]), json!([900, null, false, 7]));
+    assert_eq!(dry_run["options"]["compression"], "lz4");
     let off = json!({"vm": "web", "to": "host2", "max_throttle_percent": 0, "allow_postcopy": false, "bandwidth_mib_s": 0});
     assert_eq!(planned(&ada, off).await, json!([30, null, false, null]));
     let balancing = json!({"vm": "web", "to": "host2", "balancing": true});

@@ -854,6 +854,10 @@ async fn the_cluster(program: &mut Program) {
     assert_eq!(program.read("GET /cluster/policy", &[]).await, cluster["policy"]);
     let cluster = program.read("GET /cluster?spare=true", &[]).await;
     assert_eq!(cluster["spare_known"], true);
+    assert_ne!(
+        cluster["failure_tolerance"]["verdict"].as_str().unwrap(),
+        "unknown"
+    );
     settings_and_shutdown(program).await;
     program.read("POST /cluster/step-down", &[]).await;
     let cluster = program.read("GET /cluster", &[]).await;

@@ -450,12 +450,11 @@ async fn placement_results_do_not_reveal_the_other_team() {
             .await
             .unwrap();
         assert!(explained.hosts.iter().any(|fit| fit.best));
-        assert!(
-            explained
-                .hosts
-                .iter()
-                .all(|fit| (fit.memory_free_permille, fit.vcpus_free) == (0, 0))
-        );
+        assert!(explained.hosts.iter().all(|fit| (
+            fit.memory_free_permille,
+            fit.vcpus_free,
+            fit.capacity_hidden
+        ) == (0, 0, true)));
     }
     t.stop("web-2").await;
     t.ada::<rpc::StartVm>(message!(StartVmRequest { name: "web-2" }))

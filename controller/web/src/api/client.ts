@@ -18,8 +18,9 @@ import {
 } from "./routes";
 import { noteSideEffects } from "./side-effects";
 import { noteSent, submissionSignal } from "./submission";
-import type { CopyProgress, Page } from "./types";
+import type { CopyProgress, DryRunResult, Page, SideEffect } from "./types";
 
+const DRY_RUN = "/dry-run";
 const READ_TIMEOUT_MS = 15_000;
 /** The leader reads the backup stores for up to 50 s before it answers. */
 const STORES_TIMEOUT_MS = 60_000;
@@ -145,9 +146,35 @@ export async function change<M extends Exclude<Method, "GET">, R extends Route<M
   const init = { method, headers, body: body === undefined ? null : JSON.stringify(body) };
   const answer = await withRetries((signal) => {
     if (!given.signal) noteSent();
-    return exchange<Output<M, R>>(addressOf(route, given), { ...init, signal });
+    return exchange<Output<M, R>>(addressOf(route, given), { ...init, signal }, noteSideEffects);
   }, given);
   return answer.value;
+}
+
+/** The request of a change, as plain data. */
+export interface Draft extends Omit<Untyped, "signal"> {
+  method: Exclude<Method, "GET">;
+  route: string;
+}
+
+/** The keys that the results of all dry runs have. */
+interface Tried {
+  dry_run: DryRunResult;
+  side_effects?: SideEffect[];
+}
+
+/** Asks what a change would do, without retries. A controller that has no dry runs does not know the address. */
+export async function dryRun(draft: Draft, cancel: AbortSignal): Promise<Tried> {
+  const { value } = await exchange<Partial<Tried> | null>(addressOf(DRY_RUN + draft.route, draft), {
+    method: draft.method,
+    headers: draft.body === undefined ? {} : { "Content-Type": "application/json" },
+    body: draft.body === undefined ? null : JSON.stringify(draft.body),
+    // A redirect could lead to the real change.
+    redirect: "error",
+    signal: AbortSignal.any([cancel, AbortSignal.timeout(READ_TIMEOUT_MS)]),
+  });
+  if (!value?.dry_run) throw new ApiError("The answer is not that of a dry run", "internal", 200);
+  return { ...value, dry_run: value.dry_run };
 }
 
 /** Uploads a file without retries. `fetch` cannot report the progress of an upload. */
@@ -191,7 +218,12 @@ function get<T>(route: string, options: Untyped = {}): Promise<Answer<T>> {
   return exchange(addressOf(route, options), { signal });
 }
 
-async function exchange<T>(url: string, init: RequestInit): Promise<Answer<T>> {
+/** `onBody` gets the JSON of any response, also that of an error. */
+async function exchange<T>(
+  url: string,
+  init: RequestInit,
+  onBody?: (body: unknown) => void,
+): Promise<Answer<T>> {
   let response: Response;
   let text: string;
   try {
@@ -209,8 +241,7 @@ async function exchange<T>(url: string, init: RequestInit): Promise<Answer<T>> {
   }
   silentSinceMs.value = null;
   const value = parse(text);
-  // Only changes name a method.
-  if (init.method) noteSideEffects(value);
+  onBody?.(value);
   if (!response.ok) throw refusal(response.status, text);
   return { value: value as T, etag: response.headers.get("ETag") };
 }

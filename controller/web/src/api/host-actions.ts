@@ -1,6 +1,6 @@
 // Actions on a host.
 
-import { change } from "./client";
+import { prepare, type Prepared } from "./dry-run";
 import { touch } from "./live";
 import type { Body } from "./routes";
 import type { Host } from "./types";
@@ -10,13 +10,17 @@ export type HostAction =
 
 type Bodies = { [A in HostAction]: Body<"POST", `/hosts/{host}/${A}`> };
 
+export function hostRequest<A extends HostAction>(host: string, action: A, body?: Bodies[A]): Prepared<Host> {
+  const route: `/hosts/{host}/${HostAction}` = `/hosts/{host}/${action}`;
+  return prepare("POST", route, { path: { host }, body });
+}
+
 export async function actOnHost<A extends HostAction>(
   host: string,
   action: A,
   body?: Bodies[A],
 ): Promise<Host> {
-  const route: `/hosts/{host}/${HostAction}` = `/hosts/{host}/${action}`;
-  const changed = await change("POST", route, { path: { host }, body });
+  const changed = await hostRequest(host, action, body).send();
   touch(`host/${host}`);
   return changed;
 }
@@ -24,8 +28,8 @@ export async function actOnHost<A extends HostAction>(
 /** How a removal handles data in the host's local pools; empty: refuse if there is any data. */
 export type HostData = "" | "abandon_data" | "keep_record";
 
-export async function removeHost(host: string, data: HostData, ignoreCeph: boolean): Promise<void> {
-  await change("DELETE", "/hosts/{host}", {
+export function hostRemoval(host: string, data: HostData, ignoreCeph: boolean): Prepared {
+  return prepare("DELETE", "/hosts/{host}", {
     path: { host },
     query: {
       ...(data === "abandon_data" && { abandon_data: true }),
@@ -33,5 +37,4 @@ export async function removeHost(host: string, data: HostData, ignoreCeph: boole
       ...(ignoreCeph && { ignore_ceph: true }),
     },
   });
-  touch(`host/${host}`);
 }

@@ -1,5 +1,5 @@
 // A cache of cluster data, shared by all components and refreshed by events and polling. If a
-// refresh fails, the old value stays visible together with the error.
+// refresh fails, the old value stays visible together with the error, unless the object no longer exists.
 
 import { signal, type Signal } from "@preact/signals";
 import { useEffect } from "preact/hooks";
@@ -22,7 +22,7 @@ export interface Source<T> {
 }
 
 export interface Live<T> {
-  /** Null until the first successful read. */
+  /** Null until the first successful read, and after the object was deleted. */
   value: T | null;
   /** Error of the last read. If set, `value` is stale. */
   error: ApiError | null;
@@ -114,7 +114,8 @@ class Entry<T> {
       this.state.value = { value, error: null, readMs: Date.now() };
     } catch (error) {
       if (!reading.signal.aborted) {
-        this.state.value = { ...this.state.value, error: errorOf(error) };
+        const problem = errorOf(error);
+        this.state.value = { ...(problem.status === 404 ? NOTHING : this.state.value), error: problem };
       }
     }
     this.reading = null;

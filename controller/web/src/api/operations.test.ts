@@ -29,8 +29,7 @@ const UNUSED: Record<string, string> = {
 const INDIRECT: Record<string, RegExp> = {
   "GET /vms/{vm}/console": /\/api\/v1\/vms\/\$\{this.vm\}\/console/,
   "GET /vms/{vm}/screen": /\/api\/v1\/vms\/\$\{this.vm\}\/screen/,
-  "POST /migrations/{id}/cancel": /post\("cancel"\)/,
-  "POST /migrations/{id}/postcopy": /post\("postcopy"\)/,
+
   ...Object.fromEntries(
     ["cordon", "uncordon", "drain", "abort-drain", "restore", "fence", "confirm-off", "release"].map(
       (action) => [`POST /hosts/{host}/${action}`, new RegExp(`\\b(act|actOnHost)\\([^()]*"${action}"`)],
@@ -39,26 +38,38 @@ const INDIRECT: Record<string, RegExp> = {
 };
 
 const CALL =
-  /\b(change|upload|read|readAll|readPage|readFile|one|list|usePagedList)\(\s*(?:"([A-Z]+)",\s*)?"(\/[^"]*)"/g;
+  /\b(change|prepare|upload|read|readAll|readPage|readFile|one|list|usePagedList)\(\s*(?:"([A-Z]+)",\s*)?"(\/[^"]*)"/g;
 
-function usedOperations(): Set<string> {
-  const files = import.meta.glob<string>(["../**/*.{ts,tsx}", "!../**/*.{test,d}.ts"], {
+const FILES = Object.values(
+  import.meta.glob<string>(["../**/*.{ts,tsx}", "!../**/*.{test,d}.ts"], {
     query: "?raw",
     import: "default",
     eager: true,
-  });
-  const source = Object.values(files).join("\n");
-  const direct = Array.from(
-    source.matchAll(CALL),
+  }),
+);
+
+/** The operations that `files` name, in calls of the function `only` if that is given. */
+function callsIn(files: readonly string[], only?: string): string[] {
+  const calls = [...files.join("\n").matchAll(CALL)].filter(([, callee]) => !only || callee === only);
+  return calls.map(
     ([, callee, method = callee === "upload" ? "POST" : "GET", route = ""]) => `${method} ${route}`,
   );
+}
+
+function usedOperations(): Set<string> {
+  const source = FILES.join("\n");
   const indirect = Object.entries(INDIRECT).filter(([, text]) => text.test(source));
-  return new Set([...direct, ...indirect.map(([operation]) => operation)]);
+  return new Set([...callsIn(FILES), ...indirect.map(([operation]) => operation)]);
+}
+
+const OPENAPI = readFileSync(new URL("../../../../docs/openapi.json", import.meta.url), "utf8");
+
+function hasDryRun(operation: string): boolean {
+  return OPENAPI.includes(`Dry run: \`${operation.replace(" ", ` ${BASE}/dry-run`)}\``);
 }
 
 function allOperations(): string[] {
-  const text = readFileSync(new URL("../../../../docs/openapi.json", import.meta.url), "utf8");
-  const { paths } = JSON.parse(text) as { paths: Record<string, object> };
+  const { paths } = JSON.parse(OPENAPI) as { paths: Record<string, object> };
   return Object.entries(paths).flatMap(([path, methods]) =>
     Object.keys(methods)
       .filter((key) => key !== "parameters")
@@ -70,4 +81,18 @@ test("the console uses all REST operations except the listed ones", () => {
   const used = usedOperations();
   const unused = allOperations().filter((operation) => !used.has(operation));
   expect(unused.toSorted()).toEqual(Object.keys(UNUSED).toSorted());
+});
+
+test("only changes that have a dry run are prepared", () => {
+  expect(callsIn(FILES, "prepare").filter((operation) => !hasDryRun(operation))).toEqual([]);
+});
+
+test("dialogs prepare each change that has a dry run", () => {
+  const withDialogs = FILES.filter((text) => /<(Form|Rename)Dialog\b|<Confirm(Cancel)?\b/.test(text));
+  const ofPlainButtons = [
+    "POST /maintenance/pause",
+    "POST /vms/{vm}/disks",
+    "POST /volumes/{volume}/protection",
+  ];
+  expect(callsIn(withDialogs, "change").filter(hasDryRun).toSorted()).toEqual(ofPlainButtons);
 });

@@ -2752,7 +2752,7 @@ export interface paths {
         /**
          * Check whether a VM can migrate, and estimate duration and blackout
          * @description The VM is not migrated; its memory writes are measured for a second per host. Without `to`, the response has a dry run
-         *     for each other host, at most five in a page.
+         *     for each other host, at most five in a page. The options are those of `POST /migrations`.
          */
         get: operations["forecast_migration"];
         put?: never;
@@ -4332,6 +4332,8 @@ export interface components {
              */
             ca_until_s: number | null;
             dry_run?: components["schemas"]["DryRunResultView"];
+            /** @description Whether the running VMs would restart after `policy.failures_to_tolerate` host failures (at least one). */
+            failure_tolerance: components["schemas"]["FailureToleranceView"];
             feature_level: components["schemas"]["FeatureLevelView"] | null;
             /** @description ID of the cluster. */
             id: string;
@@ -4632,17 +4634,31 @@ export interface components {
             started_ms: number;
             /** @description VMs that were migrated, were shut down, or cannot be migrated, sorted by name. */
             vms: components["schemas"]["DrainedVmView"][];
-            /** @description In the phase `moving`: why VMs that are not stuck have not begun to migrate, with the remedies. */
+            /** @description In the phase `moving`: what holds the drain up besides its stuck VMs, with the remedies. */
             waits: components["schemas"]["ReasonView"][];
             /** @description Whether the drain also moves the volumes and snapshots in pools that only this host has. */
             with_data: boolean;
         };
+        /**
+         * @description How far a drain is with one VM.
+         *
+         *     - `waiting`: The VM is on the host, and waits for its migration.
+         *     - `stuck`: The VM is on the host, and cannot be migrated.
+         *     - `shutting-down`: The guest was asked to shut down, and is still on the host.
+         *     - `shut-down`: The guest has shut down. The VM starts again when the drain ends.
+         *     - `restarting`: The drain has ended, and the VM that it shut down does not run again yet.
+         *     - `moved`: The VM has moved to another host.
+         * @enum {string}
+         */
+        DrainedVmStep: "waiting" | "stuck" | "shutting-down" | "shut-down" | "restarting" | "moved";
         /** @description The result of a drain for one VM. */
         DrainedVmView: {
             reason: components["schemas"]["ReasonView"] | null;
             /** @description Whether the guest was shut down for the drain, which has ended, and the VM does not run again yet. */
             restarting: boolean;
-            /** @description Whether the guest was shut down for the drain. */
+            /** @description How far the drain is with the VM. */
+            step: components["schemas"]["DrainedVmStep"];
+            /** @description Whether the drain has asked the guest to shut down. `step` says whether it has done so. */
             stopped: boolean;
             /** @description Name of the host to which the VM was migrated, or on which it has started again; null if there is none yet. */
             to: string | null;
@@ -4792,6 +4808,13 @@ export interface components {
             kind: components["schemas"]["FailoverObstacle"];
             /** @description Description of the obstacle and its remedy. */
             message: string;
+        };
+        /** @description Whether the cluster tolerates host failures, considering all obstacles to a failover. */
+        FailureToleranceView: {
+            /** @description Human-readable reason. Its wording may change. */
+            message: string;
+            /** @description Summary of `no_spare`, `staying_down`, `no_failover` and the warnings about failover. */
+            verdict: components["schemas"]["ToleranceVerdict"];
         };
         /** @description A request to hold or release the feature level. */
         FeatureLevelChange: {
@@ -5234,6 +5257,8 @@ export interface components {
              *     none.
              */
             blocked_network: string | null;
+            /** @description Whether the caller may not see `memory_free_permille` and `vcpus_free`. */
+            capacity_hidden: boolean;
             /** @description Name of the host. */
             host: string;
             /**
@@ -5452,6 +5477,8 @@ export interface components {
             side_effects?: components["schemas"]["SideEffectView"][];
             /** @description Current state of the host. */
             state: components["schemas"]["HostState"];
+            /** @description What the host is doing, and what it waits for. */
+            status: components["schemas"]["StatusView"];
             /**
              * Format: int32
              * @description Rate of the host's time stamp counter (TSC), in kHz; null if not reported.
@@ -5920,7 +5947,7 @@ export interface components {
          *
          *     - `leader`: The controller is the leader.
          *     - `follower`: The controller votes, and replicates the log.
-         *     - `unreachable`: The leader has no contact with the controller.
+         *     - `unreachable`: The leader has no contact with the controller, or it was the last leader and the answering controller has lost it.
          *     - `joining`: The controller copies the log and does not vote yet.
          *     - `awaited`: The controller was added, but has not connected yet.
          *     - `unspecified`: A value that this version does not know.
@@ -7041,11 +7068,13 @@ export interface components {
          *
          *     - `json`: A webhook with Drover's own JSON.
          *     - `slack`: A webhook of Slack, or of a chat service that accepts its format.
+         *     - `teams`: A webhook of Microsoft Teams.
+         *     - `discord`: A webhook of Discord.
          *     - `ntfy`: A topic of an ntfy server.
          *     - `mail`: Mail, for a `mailto:` URL.
          * @enum {string}
          */
-        NotifyFormat: "json" | "slack" | "ntfy" | "mail";
+        NotifyFormat: "json" | "slack" | "teams" | "discord" | "ntfy" | "mail";
         /**
          * @description The lowest severity that a target gets.
          *
@@ -8485,6 +8514,37 @@ export interface components {
             /** @description Whether the VM has a vsock device, through which users can connect to ports of the guest. */
             vsock: boolean;
         };
+        /** @description A cause or a wait, with its remedy. */
+        StatusNoteView: {
+            /** @description Stable error code, or the code of a condition. */
+            code: string;
+            /** @description Human-readable explanation. Its wording may change. */
+            message: string;
+            /** @description Seriousness of the note. */
+            tone: components["schemas"]["StatusTone"];
+        };
+        /**
+         * @description Seriousness of a status.
+         *
+         *     - `good`: In service.
+         *     - `off`: Out of service on purpose.
+         *     - `busy`: A change is in progress.
+         *     - `warn`: Needs attention.
+         *     - `bad`: Does not work.
+         * @enum {string}
+         */
+        StatusTone: "good" | "off" | "busy" | "warn" | "bad";
+        /** @description What a VM or a host is doing, and what it waits for. */
+        StatusView: {
+            /** @description Stable codes of what applies besides the state, such as `deleting`; empty if the leader is too old to say. */
+            conditions: string[];
+            /** @description Causes and waits, with their remedies. */
+            notes: components["schemas"]["StatusNoteView"][];
+            /** @description The state or its most serious condition, such as `being deleted`. Its wording may change. */
+            summary: string;
+            /** @description Seriousness of the summary. */
+            tone: components["schemas"]["StatusTone"];
+        };
         /**
          * @description State of a step of an operation.
          *
@@ -8555,6 +8615,16 @@ export interface components {
             /** @description Name of the user who owns the token. */
             user: string;
         };
+        /**
+         * @description Whether the running VMs would restart after host failures.
+         *
+         *     - `yes`: All would restart.
+         *     - `partly`: Some would stay down.
+         *     - `no`: No VM can fail over, or the other hosts lack the capacity.
+         *     - `unknown`: It was not computed, or the controller has no contact with a leader.
+         * @enum {string}
+         */
+        ToleranceVerdict: "yes" | "partly" | "no" | "unknown";
         /** @description The result of restoring or deleting entries of the trash. */
         TrashChangeView: {
             dry_run?: components["schemas"]["DryRunResultView"];
@@ -8915,6 +8985,8 @@ export interface components {
         VmForwardView: {
             /** @description The floating address, or else an IPv4 address of the gateway host; null if there is none. */
             address: string | null;
+            /** @description Whether the forward leads nowhere, because the VM has no NIC in the network, or that NIC is being detached. */
+            closed: boolean;
             /** @description Name of the network. */
             network: string;
             /**
@@ -8986,6 +9058,8 @@ export interface components {
             migration: string | null;
             /** @description Name of the VM. */
             name: string;
+            /** @description Name of the host to which the stopped VM was moved, and which its next start prefers; null if there is none. */
+            next_host: string | null;
             /**
              * Format: int64
              * @description Time of the next automatic restart of a failed VM, in Unix milliseconds; null if none is scheduled.
@@ -9027,6 +9101,8 @@ export interface components {
             started_ms: number | null;
             /** @description Current state of the VM. */
             state: components["schemas"]["VmState"];
+            /** @description What the VM is doing, and what it waits for. */
+            status: components["schemas"]["StatusView"];
             /** @description ID of the VM's entry in the trash; null except in the answer to a deletion that has created one. */
             trash_entry: string | null;
             /**
@@ -13931,6 +14007,22 @@ export interface operations {
                 to?: string;
                 /** @description Name of the pool into which the volumes would move. */
                 pool?: string;
+                /** @description Limit of the blackout, in milliseconds. Default: the migration policy. */
+                max_downtime_ms?: number;
+                /** @description Deadline of the migration, in milliseconds. Default: no limit. */
+                deadline_ms?: number;
+                /** @description Bandwidth limit, in MiB per second; 0 means no limit. Default: the migration policy. */
+                bandwidth_mib_s?: number;
+                /** @description Number of TCP streams for pages. Default: chosen by the source. */
+                streams?: number;
+                /** @description Whether pages would be sent unencrypted. Default: false. */
+                plaintext?: boolean;
+                /** @description Compression of the pages. */
+                compression?: components["schemas"]["Compression"];
+                /** @description Maximum throttle, in percent of each vCPU's time; 0 forbids throttling. Default: the migration policy. */
+                max_throttle_percent?: number;
+                /** @description Whether the migration may switch to post-copy. Default: the migration policy. */
+                allow_postcopy?: boolean;
                 /** @description Maximum number of items in a page, 1 to 1000. Default: 100. */
                 limit?: number;
                 /** @description Value of `next_page` from the previous page. */

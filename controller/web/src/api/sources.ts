@@ -219,12 +219,12 @@ export const backupPolicies: Source<BackupPolicy[]> = list(
 export const backupStatusOf = (vm: string): Source<BackupStatus[]> =>
   list("/backup-status", { query: { vm } }, ["operation/"], 5000);
 
-/** Polled rarely, because it has a row for each VM. */
+/** Events refresh it, because all work on backups is an operation. Polled rarely, because it has a row for each VM. */
 export const backupStatuses: Source<BackupStatus[]> = list(
   "/backup-status",
   {},
   ["backup-store/", "operation/"],
-  15_000,
+  300_000,
 );
 
 /** Backups of `vm`, or each VM's newest if null. Queries the stores, so only `touch("backups/")` refreshes early. */

@@ -95,6 +95,7 @@ export type Receipt = Schemas["ReceiptView"];
 export type Blackout = Schemas["BlackoutView"];
 export type Forecast = Schemas["ForecastView"];
 export type DryRun = Schemas["DryRunView"];
+export type DryRunResult = Schemas["DryRunResultView"];
 
 export type Operation = Schemas["OperationView"];
 export type OperationState = Schemas["OperationState"];

@@ -1,7 +1,8 @@
 // Actions on one or several VMs.
 
-import { change, withRetries } from "./client";
+import { withRetries } from "./client";
 import { currentVm } from "./current";
+import { prepare, type Prepared } from "./dry-run";
 import { touch } from "./live";
 import type { Role, Vm } from "./types";
 
@@ -12,6 +13,7 @@ export interface VmAction {
   loses: string | null;
   /** Why the action is unavailable in the VM's state; null if it is available. */
   obstacle: (vm: Vm) => string | null;
+  requestOf: (vm: Vm) => Prepared<Vm>;
   /** Sends the request. The result completes a sentence that begins with the VM's name: `is starting`. */
   run: (vm: Vm) => Promise<string>;
 }
@@ -20,17 +22,18 @@ export const POWER_OFF_LOSES = "The VM is powered off immediately; unwritten dat
 
 interface Target {
   path: { vm: string };
-  ifMatch: string | null;
 }
 
 /** Acts only on the VM that the user saw, and not on a later one with its name. */
-function act(send: (target: Target) => Promise<Vm>, done: string): VmAction["run"] {
-  return async (vm) => {
+function act(request: (target: Target) => Prepared<Vm>, done: string): Pick<VmAction, "requestOf" | "run"> {
+  const requestOf = (vm: Vm) => request({ path: { vm: vm.name } });
+  const run = async (vm: Vm) => {
     const { etag } = await withRetries((signal) => currentVm(vm, signal));
-    const { left_behind: left } = await send({ path: { vm: vm.name }, ifMatch: etag });
+    const { left_behind: left } = await requestOf(vm).send({ ifMatch: etag });
     touch(`vm/${vm.name}`);
     return left ? done + staying("volumes", left.volumes) + staying("snapshots", left.snapshots) : done;
   };
+  return { requestOf, run };
 }
 
 function staying(kind: string, names: string[]): string {
@@ -48,7 +51,7 @@ export const start: VmAction = {
   role: "vm-user",
   loses: null,
   obstacle: (vm) => (vm.wanted_running && vm.state !== "failed" ? `The VM is already ${vm.state}` : null),
-  run: act((target) => change("POST", "/vms/{vm}/start", target), "is starting"),
+  ...act((target) => prepare("POST", "/vms/{vm}/start", target), "is starting"),
 };
 
 export const shutdown: VmAction = {
@@ -57,7 +60,7 @@ export const shutdown: VmAction = {
   loses: null,
   obstacle: (vm) =>
     vm.state === "running" ? null : `The VM is ${vm.state}; only running VMs can be shut down`,
-  run: act((target) => change("POST", "/vms/{vm}/shutdown", target), "was asked to shut down"),
+  ...act((target) => prepare("POST", "/vms/{vm}/shutdown", target), "was asked to shut down"),
 };
 
 export const stop: VmAction = {
@@ -65,7 +68,7 @@ export const stop: VmAction = {
   role: "vm-user",
   loses: POWER_OFF_LOSES,
   obstacle: (vm) => (isOff(vm) ? `The VM is ${vm.state}` : null),
-  run: act((target) => change("POST", "/vms/{vm}/stop", target), "is stopping"),
+  ...act((target) => prepare("POST", "/vms/{vm}/stop", target), "is stopping"),
 };
 
 export const remove: VmAction = {
@@ -74,5 +77,5 @@ export const remove: VmAction = {
   loses:
     "The VM is stopped at once, and goes to the trash unless that is turned off. Its volumes and snapshots stay.",
   obstacle: (vm) => (vm.deleting ? "The VM is being deleted" : protection(vm)),
-  run: act((target) => change("DELETE", "/vms/{vm}", target), "is being deleted"),
+  ...act((target) => prepare("DELETE", "/vms/{vm}", target), "is being deleted"),
 };

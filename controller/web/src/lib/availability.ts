@@ -1,6 +1,6 @@
 // Restart policies and failover in words.
 
-import type { Cluster, Vm } from "../api/types";
+import type { Vm } from "../api/types";
 
 export const RESTARTS = [
   ["auto", "automatic: highly available where that is safe, otherwise on its own host"],
@@ -12,9 +12,4 @@ export const RESTARTS = [
 export function availabilityOf({ spec, own_host_only }: Vm): string {
   if (spec.restart === "never") return "no automatic restart";
   return own_host_only ? "restarts on its own host" : "highly available";
-}
-
-/** The number of running VMs that would stay down after the loss of their host. */
-export function vmsStayingDown({ staying_down }: Cluster): number {
-  return staying_down.reduce((total, { vms }) => total + vms, 0);
 }

@@ -5,6 +5,7 @@ import { departedVms, drainProgress, stepOf } from "./drain";
 
 const vm = (changes: Partial<DrainedVm>): DrainedVm => ({
   vm: "a",
+  step: "moved",
   to: null,
   stopped: false,
   restarting: false,
@@ -14,16 +15,26 @@ const vm = (changes: Partial<DrainedVm>): DrainedVm => ({
 const host = (phase: DrainPhase, vms: number, drained: DrainedVm[]) =>
   ({ vms, drain: { phase, vms: drained } }) as Pick<Host, "drain" | "vms">;
 
-test("VMs that moved or were shut down are gone, others with a reason are stuck", () => {
-  const reason = { code: "no_host_fits", message: "full" };
-  const { gone, stuck, left, total } = drainProgress(
-    host("moving", 2, [vm({ to: "host2" }), vm({ stopped: true, reason }), vm({ reason })]),
+test("a guest that is still shutting down is not gone", () => {
+  const steps = ["moved", "shut-down", "shutting-down", "stuck", "waiting"] as const;
+  const { gone, stopping, stuck, left, total } = drainProgress(
+    host(
+      "moving",
+      3,
+      steps.map((step) => vm({ step })),
+    ),
   );
-  expect([gone.length, stuck.length, left, total]).toEqual([2, 1, 2, 4]);
+  expect([gone.length, stopping.length, stuck.length, left, total]).toEqual([2, 1, 1, 3, 5]);
 });
 
 test("a host that was never drained shows no progress", () => {
-  expect(drainProgress({ vms: 3, drain: null })).toEqual({ gone: [], stuck: [], left: 3, total: 3 });
+  expect(drainProgress({ vms: 3, drain: null })).toEqual({
+    gone: [],
+    stopping: [],
+    stuck: [],
+    left: 3,
+    total: 3,
+  });
 });
 
 test("a failed or aborted drain returns to the plan step", () => {

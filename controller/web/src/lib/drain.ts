@@ -3,8 +3,10 @@
 import type { DrainedVm, Host } from "../api/types";
 
 export interface DrainProgress {
-  /** VMs that the drain migrated or shut down. */
+  /** VMs that the drain migrated, or whose guests have shut down. */
   gone: DrainedVm[];
+  /** VMs whose guests were asked to shut down, and still run. */
+  stopping: DrainedVm[];
   /** VMs that cannot be migrated. */
   stuck: DrainedVm[];
   /** Number of VMs still on the host. */
@@ -13,10 +15,16 @@ export interface DrainProgress {
 }
 
 export function drainProgress(host: Pick<Host, "drain" | "vms">): DrainProgress {
-  const named = host.drain?.vms ?? [];
-  const gone = named.filter(({ to, stopped }) => to !== null || stopped);
-  const stuck = named.filter(({ to, stopped, reason }) => to === null && !stopped && reason !== null);
-  return { gone, stuck, left: host.vms, total: gone.length + host.vms };
+  const at = (...steps: DrainedVm["step"][]) =>
+    host.drain?.vms.filter(({ step }) => steps.includes(step)) ?? [];
+  const gone = at("moved", "shut-down", "restarting");
+  return {
+    gone,
+    stopping: at("shutting-down"),
+    stuck: at("stuck"),
+    left: host.vms,
+    total: gone.length + host.vms,
+  };
 }
 
 /** The sorted names of the VMs that have left the host. A restore drops them from the drain, so `known` has the earlier result. */

@@ -31,6 +31,7 @@ const NAMES: Partial<Record<string, string>> = {
   memory_target: "memory for the guest",
   smtp_server: "mail server",
   valid: "lifetime",
+  vcpus: "vCPUs",
   verify_days: "days in which all data is verified",
 };
 
@@ -46,13 +47,26 @@ export function inFormWords(message: string, field: string | null): string {
     if (/^\d/.test(part)) return withUnit(Number(part), units) ?? part;
     if (!/^[a-z]/.test(part)) return part;
     const key = part.slice(part.lastIndexOf(".") + 1);
-    const [ending = "", found = []] = UNITS.find(([each]) => key.endsWith(each)) ?? [];
-    const stem = key.slice(0, key.length - ending.length);
+    const { stem, name, found } = partsOf(key);
     // Other words with an underscore are names, such as that of an image.
-    if (part !== field && ending === "" && !Object.hasOwn(NAMES, stem)) return part;
+    if (part !== field && stem === key && !Object.hasOwn(NAMES, stem)) return part;
     units = found;
-    return `“${NAMES[stem] ?? stem.replaceAll("_", " ")}”`;
+    return `“${name}”`;
   });
+}
+
+/** A changed value, such as `memory: 4 GiB → 512 MiB`. */
+export function changeInWords(change: { field: string; old: string | null; new: string | null }): string {
+  const { name, found } = partsOf(change.field);
+  const shown = (value: string | null) => (value ? (withUnit(Number(value), found) ?? value) : "none");
+  return `${name}: ${shown(change.old)} → ${shown(change.new)}`;
+}
+
+/** The key without its unit, the words of its field, and the units in which its numbers are shown. */
+function partsOf(key: string) {
+  const [ending = "", found = []] = UNITS.find(([each]) => key.endsWith(each)) ?? [];
+  const stem = key.slice(0, key.length - ending.length);
+  return { stem, name: NAMES[stem] ?? stem.replaceAll("_", " "), found };
 }
 
 /** Removes what only a program can use: positions and values in the JSON body, and revisions. */

@@ -1,7 +1,7 @@
 import { expect, test } from "vitest";
 
 import type { Forecast } from "../api/types";
-import { DEFAULTS, isApplied, remedies, requestOf } from "./migration-options";
+import { DEFAULTS, optionsOf, remedies, requestOf } from "./migration-options";
 
 test("unset options are omitted from the request", () => {
   expect(requestOf("web", "host2", DEFAULTS)).toEqual({ vm: "web", to: "host2" });
@@ -35,11 +35,11 @@ test("a migration can turn off what a policy allows", () => {
 test("remedies of a migration that does not converge can be applied", () => {
   const needed = { max_downtime_ms: 900, throttle_percent: 60, bandwidth_bytes_per_s: 1 };
   const found = remedies({ converges: false, needed, post_copy_ms: 12 } as Forecast);
-  expect(found).toHaveLength(3);
-  for (const remedy of found) {
-    expect(isApplied(remedy, DEFAULTS), remedy.text).toBe(false);
-    expect(isApplied(remedy, { ...DEFAULTS, ...remedy.form }), remedy.text).toBe(true);
-  }
+  expect(found.map(({ form }) => optionsOf({ ...DEFAULTS, ...form }))).toEqual([
+    { max_throttle_percent: 60 },
+    { max_downtime_ms: 900 },
+    { allow_postcopy: true },
+  ]);
 });
 
 test("a converging migration has no remedies", () => {

@@ -21,8 +21,14 @@ export const DEFAULTS: OptionsForm = {
   plaintext: false,
 };
 
-/** Builds a request with only the chosen options, so that the migration policies supply the rest. */
+export type MigrationOptions = Omit<NewMigration, "vm" | "to" | "upgrade" | "balancing">;
+
 export function requestOf(vm: string, to: string, form: OptionsForm): NewMigration {
+  return { vm, to, ...optionsOf(form) };
+}
+
+/** Returns only the chosen options, so that the migration policies supply the rest. */
+export function optionsOf(form: OptionsForm): MigrationOptions {
   const number = (text: string) => (text.trim() === "" ? undefined : Number(text));
   const deadlineS = number(form.deadlineS);
   const chosen = {
@@ -34,7 +40,7 @@ export function requestOf(vm: string, to: string, form: OptionsForm): NewMigrati
     plaintext: form.plaintext || undefined,
   };
   const entries = Object.entries(chosen).filter(([, value]) => value !== undefined && value !== null);
-  return { vm, to, ...Object.fromEntries(entries) };
+  return Object.fromEntries(entries);
 }
 
 export interface Remedy {
@@ -60,12 +66,4 @@ export function remedies({ converges, needed, post_copy_ms }: Forecast): Remedy[
   }
   if (post_copy_ms !== null) found.push({ text: "post-copy", form: { postcopy: "allowed" } });
   return found;
-}
-
-/** Whether the form asks for at least what a remedy needs. */
-export function isApplied({ form: remedy }: Remedy, form: OptionsForm): boolean {
-  if (remedy.postcopy) return form.postcopy === remedy.postcopy;
-  if (remedy.throttlePercent !== undefined)
-    return Number(form.throttlePercent) >= Number(remedy.throttlePercent);
-  return Number(form.maxDowntimeMs) >= Number(remedy.maxDowntimeMs);
 }

@@ -9,7 +9,6 @@ import { useLive } from "../api/live";
 import { forbidden } from "../api/session";
 import { vm as vmSource } from "../api/sources";
 import { at } from "../lib/path";
-import { vmState } from "../lib/states";
 import { Button } from "../parts/buttons/button";
 import { Check } from "../parts/forms/field";
 import { Notice } from "../parts/feedback/notice";
@@ -65,12 +64,12 @@ export function ConsolePage({ name }: { name: string }) {
   const epoch = vm?.placement.epoch;
   useEffect(() => socket.current?.resume(), [epoch]);
 
-  const state = vm && vmState(vm);
+  const status = vm?.status;
   return (
     <Page
       title={`Console of ${name}`}
       parent={[at`/vms/${name}`, name]}
-      state={state && <Status tone={state.tone}>{state.word}</Status>}
+      state={status && <Status tone={status.tone}>{status.summary}</Status>}
       actions={
         <>
           <span class="muted small">Ctrl-] leaves the terminal</span>

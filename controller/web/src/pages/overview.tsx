@@ -2,11 +2,12 @@
 
 import "./overview.css";
 
-import { readAhead, useLive } from "../api/live";
+import { useEffect, useRef } from "preact/hooks";
+
+import { type Live, readAhead, touch, useLive } from "../api/live";
 import { forbidden, labelsOfNewVm } from "../api/session";
-import { cluster, hosts, problems } from "../api/sources";
+import { cluster, clusterStatus, hosts, problems } from "../api/sources";
 import type { Cluster, Host } from "../api/types";
-import { vmsStayingDown } from "../lib/availability";
 import { count, counted, mib } from "../lib/format";
 import { addresses } from "../lib/links";
 import { type Matter, mattersOf } from "../lib/problems";
@@ -27,8 +28,28 @@ export function readOverviewAhead(): void {
   for (const source of [cluster, hosts, problems]) readAhead(source);
 }
 
+/** The slow `cluster` source, read again whenever the leader or the cluster's own problems change. */
+function useCurrentCluster(): Live<Cluster> {
+  const [slow, status, list] = [useLive(cluster), useLive(clusterStatus), useLive(problems).value];
+  const own = list?.problems.filter(({ subject }) => /^(cluster$|controller\/)/.test(subject));
+  const facts = own?.map(({ kind, subject }) => [kind, subject]);
+  const signs = facts && status.value && JSON.stringify([status.value.term, status.error?.code, facts]);
+  const seen = useRef(signs);
+  useEffect(() => {
+    if (seen.current && seen.current !== signs) touch("controller/");
+    seen.current = signs;
+  }, [signs]);
+  const members = status.value?.members;
+  return {
+    value: slow.value && members ? { ...slow.value, members } : slow.value,
+    error: status.error ?? slow.error,
+    readMs: status.readMs || slow.readMs,
+  };
+}
+
 export function OverviewPage() {
-  const clusterNow = useLive(cluster);
+  const clusterNow = useCurrentCluster();
+  const isStale = clusterNow.error !== null;
   const hostsNow = useLive(hosts);
   return (
     <Page
@@ -46,14 +67,14 @@ export function OverviewPage() {
         </Notice>
       )}
       {clusterNow.value && hostsNow.value && hostsNow.value.length > 0 && (
-        <Figures cluster={clusterNow.value} hosts={hostsNow.value} />
+        <Figures cluster={clusterNow.value} hosts={hostsNow.value} isStale={isStale} />
       )}
       <Panel title="Hosts" flush actions={<a href="/add/host">Add a host</a>}>
         <Loaded live={hostsNow}>{(all) => <HostTable hosts={all} />}</Loaded>
       </Panel>
       {clusterNow.value && <StayingDown cluster={clusterNow.value} />}
       <Panel title="Controllers" flush>
-        <Loaded live={clusterNow}>{(found) => <Controllers cluster={found} />}</Loaded>
+        <Loaded live={clusterNow}>{(found) => <Controllers cluster={found} isStale={isStale} />}</Loaded>
       </Panel>
     </Page>
   );
@@ -103,19 +124,22 @@ function MatterLine({ matter }: { matter: Matter }) {
   );
 }
 
-function Figures({ cluster: found, hosts }: { cluster: Cluster; hosts: Host[] }) {
-  const { policy, no_spare, spare_known } = found;
-  const down = vmsStayingDown(found);
-  const [verdict, detail] = no_spare
-    ? ["No", unbroken(no_spare.message)]
-    : down > 0
-      ? ["Partly", `${counted(down, "running VM")} would stay down`]
-      : ["Yes", "All VMs could restart on the remaining hosts"];
+const VERDICTS = { yes: "Yes", partly: "Partly", no: "No", unknown: "Unknown" };
+const UNCONFIRMED = { verdict: "unknown", message: "no leader has confirmed the cluster's state" } as const;
+
+interface ClusterProps {
+  cluster: Cluster;
+  /** Whether the last read has failed, as it does without a quorum. */
+  isStale: boolean;
+}
+
+function Figures({ cluster: found, hosts, isStale }: ClusterProps & { hosts: Host[] }) {
+  const { verdict, message } = isStale ? UNCONFIRMED : found.failure_tolerance;
   const up = hosts.filter(({ state }) => state === "up");
   const sum = (of: (host: Host) => number) => up.reduce((total, host) => total + of(host), 0);
   // Cordoned hosts contribute no free memory.
   const freeMib = sum((host) => (host.cordon ? 0 : host.memory_mib - host.used_memory_mib));
-  const lost = Math.max(1, policy.failures_to_tolerate);
+  const lost = Math.max(1, found.policy.failures_to_tolerate);
   return (
     <dl class="figures">
       <div>
@@ -139,8 +163,8 @@ function Figures({ cluster: found, hosts }: { cluster: Cluster; hosts: Host[] })
       </div>
       <div>
         <dt>Tolerates {counted(lost, "host failure")}</dt>
-        <dd class={no_spare ? "text-warn" : ""}>{spare_known ? verdict : "Unknown"}</dd>
-        <dd class="wrap">{spare_known && detail}</dd>
+        <dd class={verdict === "no" ? "text-warn" : ""}>{VERDICTS[verdict]}</dd>
+        <dd class="wrap">{unbroken(message)}</dd>
       </div>
     </dl>
   );
@@ -175,7 +199,7 @@ function StayingDown({ cluster: { staying_down } }: { cluster: Cluster }) {
   );
 }
 
-function Controllers({ cluster: { members } }: { cluster: Cluster }) {
+function Controllers({ cluster: { members }, isStale }: ClusterProps) {
   return (
     <table>
       <thead>
@@ -188,7 +212,7 @@ function Controllers({ cluster: { members } }: { cluster: Cluster }) {
       </thead>
       <tbody>
         {members.map(({ name, role, addr, second_ip, lost_link, matched }) => {
-          const { tone, word } = memberState(role);
+          const { tone, word } = isStale ? ({ tone: "off", word: "unknown" } as const) : memberState(role);
           return (
             <tr key={name}>
               <th>

@@ -99,7 +99,7 @@ test("the VM is cloned although its tab is closed, and no snapshot stays", async
   await tab.goto("/vms/shop");
   await click(tab, "Clone");
   await tab.getByLabel("Name of the new VM").fill("staging");
-  await Promise.all([tab.waitForResponse("**/vms/shop/clone"), tab.keyboard.press("Enter")]);
+  await Promise.all([tab.waitForResponse("**/api/v1/vms/shop/clone"), tab.keyboard.press("Enter")]);
   await tab.close();
   const ended = page.getByRole("region", { name: "Ended" });
   await expect(ended.getByRole("row", { name: "clone shop as staging" })).toContainText("succeeded");

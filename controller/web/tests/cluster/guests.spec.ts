@@ -54,7 +54,7 @@ test("input during a migration is answered once and in order", async ({ page, co
     await typist.keyboard.type(`ping ${word}\n`, { delay: 20 });
   };
   await ping(typist, "before");
-  const moved = page.getByText(`shop runs on ${target}`);
+  const moved = page.getByText(`shop was migrated to ${target}`);
   const keepTyping = async () => {
     do await typeNext();
     while (!(await moved.isVisible()));

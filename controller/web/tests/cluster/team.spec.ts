@@ -55,10 +55,13 @@ test("an administrator publishes a template, an image and a network", async ({ p
     await dialog.getByLabel("Kind").selectOption(kind);
     const object = dialog.getByLabel(field, { exact: true });
     await (kind === "template" ? object.fill(name) : object.selectOption(name));
+    await dialog.getByLabel("Team", { exact: true }).fill("team=sohp");
+    await expect(dialog).toContainText("no user has a role for team=sohp");
     await dialog.getByLabel("Team", { exact: true }).fill(TEAM);
     await dialog.getByRole("button", { name: "Publish" }).click();
     await expect(page.getByRole("row", { name: `${kind} ${name}` })).toContainText(TEAM);
   }
+  await expect(page.getByText("team=sohp")).toHaveCount(0);
 });
 
 test("the team's user gets a running VM from the image", async ({ page }) => {

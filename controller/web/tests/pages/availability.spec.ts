@@ -71,11 +71,3 @@ for (const [url, button, path] of [
     expect(bodies).toEqual([{ migration_policy: { max_throttle_percent: 0, allow_postcopy: true } }]);
   });
 }
-
-test("a running VM whose VMM hangs does not look healthy", async ({ page }) => {
-  const reason = { code: "vmm_unresponsive", message: "no answer for 12 s" };
-  await serve(page, admin, { "/vms/web": vm("web", { reason }) });
-  await page.goto("/vms/web");
-  await expect(page.getByText("unresponsive", { exact: true })).toBeVisible();
-  await expect(page.getByText(reason.message)).toBeVisible();
-});

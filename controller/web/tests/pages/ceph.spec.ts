@@ -18,7 +18,8 @@ const tab = (page: Page) => page.getByRole("link", { name: "Ceph", exact: true }
 async function deletions(page: Page): Promise<string[]> {
   const queries: string[] = [];
   await page.route("**/api/v1/**", (route) => {
-    if (route.request().method() !== "DELETE") return route.fallback();
+    if (route.request().method() !== "DELETE" || route.request().url().includes("/dry-run/"))
+      return route.fallback();
     queries.push(new URL(route.request().url()).search);
     return answer(route, {});
   });

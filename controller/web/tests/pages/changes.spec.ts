@@ -3,7 +3,7 @@
 import { expect, type Locator, test } from "@playwright/test";
 
 import type { DrainPhase, Host, Migration } from "../../src/api/types";
-import { host, hosts, migration, serve, snapshots, UUID, vm } from "./fixtures";
+import { host, hosts, migration, serve, snapshots, UUID, status, vm } from "./fixtures";
 import { click, onChange, submit } from "./steps";
 
 test("the join command has existing pools and bridges, and the host appears", async ({ page }) => {
@@ -224,14 +224,17 @@ test("a VM restarts gracefully, and is then forced", async ({ page }) => {
   await serve(page, undefined, { "/vms/web": web });
   await onChange(page, "POST /vms/web/restart", (body) => {
     restarts.push(body);
-    return Object.assign(web, { restarting: true });
+    const notes = [
+      { tone: "busy", code: "restarting", message: "waiting for the guest to shut down" } as const,
+    ];
+    return Object.assign(web, { restarting: true, status: status("restarting", "busy", { notes }) });
   });
   await page.goto("/vms/web");
   await expect(page.getByRole("region", { name: "Status" })).toContainText(UUID);
   await click(page, "Restart");
   await submit(page, "Restart web");
-  await expect(page.getByText("restarting", { exact: true })).toBeVisible();
-  await expect(page.getByText("If the guest ignores the power button")).toBeVisible();
+  await expect(page.locator(".status", { hasText: "restarting" })).toBeVisible();
+  await expect(page.getByText("waiting for the guest to shut down")).toBeVisible();
 
   await click(page, "Restart");
   await page.getByLabel("Force the restart").check();
@@ -326,7 +329,7 @@ test("a migration is cancelled", async ({ page }) => {
   await page.goto("/migrations/m42");
   await click(page, "Cancel the migration");
   await submit(page, "Cancel the migration");
-  await expect(page.getByText("web-00002 stays on host1")).toBeVisible();
+  await expect(page.getByText("web-00002 stayed on host1")).toBeVisible();
   await expect(page.getByRole("button", { name: "Cancel the migration" })).toHaveCount(0);
 });
 

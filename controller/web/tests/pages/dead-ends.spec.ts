@@ -1,6 +1,6 @@
 // Every task can be finished, and says how it has ended.
 
-import { expect, test } from "@playwright/test";
+import { expect, type Route, test } from "@playwright/test";
 
 import type { Host, Session } from "../../src/api/types";
 import { backupPolicy, backupStatuses, vmBackup } from "./backup-fixtures";
@@ -29,7 +29,9 @@ test("a team restores and attaches a backup without naming a pool", async ({ pag
   for (const body of sent) expect(body).not.toHaveProperty("pool");
 });
 
-test("the list of newest backups follows a new backup", async ({ page }) => {
+test("the list of newest backups follows the event of a new backup, and is not polled meanwhile", async ({
+  page,
+}) => {
   let newest = vmBackup;
   const statusOf = (status: (typeof backupStatuses)[number]) => ({ ...status, verified_ms: newest.time_ms });
   await serve(page, admin, {
@@ -37,12 +39,20 @@ test("the list of newest backups follows a new backup", async ({ page }) => {
     "/backup-status": () => list(backupStatuses.map(statusOf)),
   });
   await page.clock.install();
+  const stream = new Promise<Route>((resolve) => void page.route("**/api/v1/events", resolve, { times: 1 }));
   const statusIsRead = page.waitForResponse("**/api/v1/backup-status?*");
   await page.goto("/backups/contents");
   await (await statusIsRead).finished();
   await expect(page.getByRole("link", { name: "shop@1a2b3c4d" })).toBeVisible();
+  const reads: string[] = [];
+  page.on("request", (request) => request.url().includes("/backup-status") && reads.push(request.url()));
+  await page.clock.fastForward(30_000);
+  await page.evaluate(async () => (await fetch("/api/v1/session")).status);
+  expect(reads).toEqual([]);
   newest = { ...vmBackup, id: "5e6f7a8b", time_ms: vmBackup.time_ms + 1000 };
-  await page.clock.fastForward(20_000);
+  await (
+    await stream
+  ).fulfill({ contentType: "text/event-stream", body: 'data: {"subject": "operation/o1"}\n\n' });
   await expect(page.getByRole("link", { name: "shop@5e6f7a8b" })).toBeVisible();
 });
 

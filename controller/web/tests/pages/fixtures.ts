@@ -53,10 +53,19 @@ export const viewer: Session = {
   roles: [{ role: "viewer", vms: null }],
 };
 
+export function status(
+  summary: string,
+  tone: Vm["status"]["tone"],
+  changes: Partial<Vm["status"]> = {},
+): Vm["status"] {
+  return { summary, tone, conditions: [], notes: [], ...changes };
+}
+
 export function host(name: string, changes: Partial<Host> = {}): Host {
   return {
     name,
     state: "up",
+    status: status("up", "good"),
     labels: ["rack=a"],
     vms: 12,
     cpus: 32,
@@ -124,6 +133,7 @@ export function host(name: string, changes: Partial<Host> = {}): Host {
 
 export function drainedHost(name: string, changes: Partial<Host["drain"]> = {}): Host {
   return host(name, {
+    status: status("in maintenance", "off", { conditions: ["cordoned", "drained"] }),
     vms: 0,
     used_memory_mib: 0,
     used_vcpus: 0,
@@ -143,8 +153,8 @@ export function drainedHost(name: string, changes: Partial<Host["drain"]> = {}):
       requested_by: "user/ada",
       reason: null,
       vms: [
-        { vm: "web-003", to: "host1", stopped: false, restarting: false, reason: null },
-        { vm: "db-001", to: "host2", stopped: false, restarting: false, reason: null },
+        { vm: "web-003", step: "moved", to: "host1", stopped: false, restarting: false, reason: null },
+        { vm: "db-001", step: "moved", to: "host2", stopped: false, restarting: false, reason: null },
       ],
       waits: [],
       ...changes,
@@ -162,7 +172,23 @@ export const hosts: Host[] = [
     updates: updates({ packages: 12, reboot_needed: true }),
   }),
   { ...drainedHost("host3"), labels: ["rack=b"] },
-  host("host4", { state: "down", vms: 3, labels: ["rack=b"], changed_ms: now - 140_000, updates: null }),
+  host("host4", {
+    state: "down",
+    status: status("down", "bad", {
+      notes: [
+        {
+          tone: "bad",
+          code: "host_down",
+          message:
+            "host4 is lost. Its highly available VMs restart on other hosts, and the others wait until it is back. If it is powered off, run `ctl host confirm-off host4`",
+        },
+      ],
+    }),
+    vms: 3,
+    labels: ["rack=b"],
+    changed_ms: now - 140_000,
+    updates: null,
+  }),
 ];
 
 const STATES = [
@@ -176,12 +202,24 @@ const STATES = [
   "running",
 ] as const;
 
+const TONES: Partial<Record<Vm["state"], Vm["status"]["tone"]>> = {
+  running: "good",
+  stopped: "off",
+  failed: "bad",
+  unknown: "bad",
+};
+
+/** Unless `changes` has a status, the VM has that of its plain state and its reason. */
 export function vm(name: string, changes: Partial<Vm> = {}): Vm {
+  const { state = "running", reason } = changes;
+  const tone = TONES[state] ?? "warn";
   return {
     name,
     uuid: UUID,
-    state: "running",
+    state,
+    status: status(state, tone, { notes: reason ? [{ ...reason, tone }] : [] }),
     placement: { host: "host1", epoch: 4 },
+    next_host: null,
     wanted_running: true,
     reason: null,
     vmm: { version: "0.1.0", build: "a1b2c3d4" },
@@ -322,7 +360,7 @@ export const vms: Vm[] = [
     return vm(`web-${String(index).padStart(5, "0")}`, {
       state,
       wanted_running: state === "running",
-      migration: index === 2 ? "m42" : null,
+      ...(index === 2 && { migration: "m42", status: status("migrating", "busy") }),
       placement: { host: `host${(index % 2) + 1}`, epoch: 1 },
     });
   }),
@@ -407,6 +445,7 @@ export const cluster: Cluster = {
   policy: { failures_to_tolerate: 1, enforce: false, balance: true },
   no_spare: null,
   spare_known: true,
+  failure_tolerance: { verdict: "yes", message: "all VMs could restart on the remaining hosts" },
   no_failover: null,
   staying_down: [],
   availability,
@@ -555,6 +594,7 @@ export const placement: Placement = {
       host: "host1",
       best: false,
       obstacle: { code: "same_host", message: "the VM already runs there" },
+      capacity_hidden: false,
       unmet_preferences: 0,
       blocked_network: null,
       memory_free_permille: 0,
@@ -564,6 +604,7 @@ export const placement: Placement = {
       host: "host2",
       best: true,
       obstacle: null,
+      capacity_hidden: false,
       unmet_preferences: 0,
       blocked_network: null,
       memory_free_permille: 70,
@@ -573,6 +614,7 @@ export const placement: Placement = {
       host: "host3",
       best: false,
       obstacle: { code: "no_host_fits", message: "cordoned by user/ada: new fans" },
+      capacity_hidden: false,
       unmet_preferences: 0,
       blocked_network: null,
       memory_free_permille: 0,
@@ -582,6 +624,7 @@ export const placement: Placement = {
       host: "host4",
       best: false,
       obstacle: { code: "host_down", message: "down, lease expired" },
+      capacity_hidden: false,
       unmet_preferences: 0,
       blocked_network: null,
       memory_free_permille: 0,
@@ -591,6 +634,7 @@ export const placement: Placement = {
       host: "host5",
       best: false,
       obstacle: null,
+      capacity_hidden: false,
       unmet_preferences: 1,
       blocked_network: null,
       memory_free_permille: 610,
@@ -1071,6 +1115,8 @@ export async function serve(
     } else if (path in fixed) {
       const body = fixed[path];
       await answer(route, typeof body === "function" ? (body as () => unknown)() : body);
+    } else if (kind === "dry-run") {
+      await answer(route, { dry_run: { changes: [], omitted_changes: 0, unchanged: false, headroom: null } });
     } else if (path === "/events") {
       const isStream = route.request().headers().accept?.includes("event-stream");
       if (isStream) await route.fulfill({ contentType: "text/event-stream", body: ": hello\n\n" });

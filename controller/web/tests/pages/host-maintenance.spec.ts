@@ -34,7 +34,7 @@ test("a drain shows what it waits for", async ({ page }) => {
 });
 
 test("a drain that has ended names the VMs that do not run again", async ({ page }) => {
-  const stopped = { to: null, stopped: true, restarting: true };
+  const stopped = { step: "restarting", to: null, stopped: true, restarting: true } as const;
   const vms = [
     { ...stopped, vm: "db", reason: { code: "vmm_died", message: "<b>no disk</b>" } },
     { ...stopped, vm: "web", reason: null },

@@ -16,7 +16,7 @@ const ROUTES = Object.entries((JSON.parse(text) as { paths: Record<string, Opera
 export function checkQuery(request: Request): void {
   const { pathname, searchParams } = new URL(request.url());
   if (!pathname.startsWith("/api/")) return;
-  const known = ROUTES.filter(([route]) => match(route, pathname))
+  const known = ROUTES.filter(([route]) => match(route, pathname.replace("/v1/dry-run/", "/v1/")))
     .flatMap(([, operations]) => operations[request.method().toLowerCase()]?.parameters ?? [])
     .filter((parameter) => parameter.in === "query");
   const unknown = [...searchParams.keys()].filter((key) => !known.some(({ name }) => name === key));

@@ -66,7 +66,16 @@ test("a run is followed without events, until it is among the earlier runs", asy
     phase: "moving",
     waits: [reason("<b>web</b> waits for its backup")],
     ceph_obstacle: reason("osd.2 is down"),
-    vms: [{ vm: "db", to: null, stopped: false, restarting: false, reason: reason("no host fits") }],
+    vms: [
+      {
+        vm: "db",
+        step: "stuck",
+        to: null,
+        stopped: false,
+        restarting: false,
+        reason: reason("no host fits"),
+      },
+    ],
   });
   const cluster = await open(page, runningRun, { "/hosts": { items: [draining], next_page: null } });
   await expect(panel(page)).toContainText("host1 waits for its turn");

@@ -36,12 +36,13 @@ export async function refuse(page: Page, request: string, code: string, times = 
   );
 }
 
-/** Records the page's later change requests, such as `POST /vms`. Omits operation renewals, which depend on timing. */
+/** Records the page's later change requests, such as `POST /vms`. Omits dry runs and operation renewals, which depend on timing. */
 export function recordChanges(page: Page): string[] {
   const changes: string[] = [];
   page.on("request", (request) => {
     const path = new URL(request.url()).pathname.replace("/api/v1", "");
-    if (request.method() !== "GET" && !path.endsWith("/renew")) changes.push(`${request.method()} ${path}`);
+    if (request.method() !== "GET" && !/^\/dry-run\/|\/renew$/.test(path))
+      changes.push(`${request.method()} ${path}`);
   });
   return changes;
 }

@@ -31,6 +31,7 @@ test("a team sees the ports that are forwarded to its VM", async ({ page }) => {
     port: 8443,
     vm_port: 443,
     address: "192.0.2.9",
+    closed: false,
   } as const;
   const forwards = [forward, { ...forward, port: 2222, vm_port: 22, address: null }];
   const team = { ...admin, roles: [{ role: "operator", vms: "team=web" } as const] };

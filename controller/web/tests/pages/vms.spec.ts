@@ -76,7 +76,9 @@ test("a bulk deletion spares VMs that left or were replaced before the list show
   await click(page, "Delete");
   await expect(page.getByRole("dialog")).toContainText("b, c");
   items[0] = vm("b", { uuid: "another" });
-  const deletion = page.waitForRequest((request) => request.method() === "DELETE");
+  const deletion = page.waitForRequest(
+    (request) => request.method() === "DELETE" && !request.url().includes("/dry-run/"),
+  );
   await click(page, "Delete 2 VMs");
   await expect(page.getByRole("dialog")).toContainText("1 accepted, 1 refused");
   await expect(page.getByRole("dialog")).toContainText("b is now another VM");

@@ -30,7 +30,8 @@ test("a silent witness is shown, and the overview warns with the remedy", async 
 test("the overview counts the VMs that would stay down", async ({ page }) => {
   const obstacle = { kind: "local-volume", message: "a volume is in a local pool" };
   const staying_down = [{ obstacle, vms: 3, names: ["db", "web"] }];
-  await serve(page, admin, { "/cluster": { ...cluster, staying_down } });
+  const failure_tolerance = { verdict: "partly", message: "3 running VMs would stay down" };
+  await serve(page, admin, { "/cluster": { ...cluster, staying_down, failure_tolerance } });
   await page.goto("/");
   await expect(page.getByText("3 running VMs would stay down")).toBeVisible();
   await expect(page.getByRole("row", { name: obstacle.message })).toContainText("db, web and 1 more");

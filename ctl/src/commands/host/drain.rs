@@ -9,7 +9,6 @@ use drover_views::requests::Drain;
 use drover_views::units::millis;
 use drover_views::{BytesView, DrainPlanView, HostView, OnStuck, SideEffectKind};
 
-use super::drain_delays::Delays;
 use super::drain_progress::{self, DrainProgress};
 use super::unused_data::UnusedData;
 use super::{ceph_daemons, drain_restarts, failover_risk};
@@ -320,16 +319,13 @@ async fn followed(
         interval: POLL_INTERVAL,
         ..Wait::new(session.out, drain_progress::goal(name, phase), deadline)
     };
-    let delays = Delays::default();
-    let ask = async || -> Result<(v1::Host, Vec<String>, Option<BytesView>)> {
+    let ask = async || -> Result<(v1::Host, Option<BytesView>)> {
         let host = session.client.host(name).await?;
         let moved = data_progress(session, name, &host).await;
-        let delays = delays.read(session, &host).await;
-        Ok((host, delays, moved))
+        Ok((host, moved))
     };
-    let status = |(host, delays, moved): &(v1::Host, Vec<String>, Option<BytesView>)| {
-        let mut obstacles = delays.clone();
-        obstacles.extend(progress.report(session.out, host, phase));
+    let status = |(host, moved): &(v1::Host, Option<BytesView>)| {
+        let obstacles = progress.report(session.out, host, phase);
         match *moved {
             _ if host.drain.as_ref().map(v1::Drain::phase) != Some(phase) => WaitStatus::Done,
             Some(moved) if obstacles.is_empty() => WaitStatus::Progress(moved),

@@ -4,7 +4,6 @@ mod ceph_daemons;
 pub mod check;
 pub mod confirm_off;
 pub mod drain;
-pub mod drain_delays;
 pub mod drain_progress;
 mod drain_restarts;
 mod failover_risk;
@@ -31,7 +30,7 @@ use crate::wait::WAIT_DEFAULT;
 use crate::{setup, text_file};
 
 /// A BMC takes its time to answer.
-const BMC_TIMEOUT: Duration = Duration::from_secs(25);
+const BMC_TIMEOUT: Duration = Duration::from_secs(45);
 
 /// `ctl host …`
 #[derive(Debug, Subcommand)]
@@ -164,14 +163,9 @@ fn parse_bridge(text: &str) -> std::result::Result<v1::HostBridge, &'static str>
 }
 
 async fn show(session: &Session, name: &str) -> Result<()> {
-    let host = session.client.host(name).await?;
-    session.out.show(&HostView::from(host.clone()))?;
-    if session.out.is_verbose() {
-        for delay in drain_delays::read(session, &host).await {
-            session.out.note(&format!("the drain waits: {delay}"));
-        }
-    }
-    Ok(())
+    session
+        .out
+        .show(&HostView::from(session.client.host(name).await?))
 }
 
 /// `ctl host …`

@@ -7,7 +7,6 @@ use drover_proto::v1::{self, DrainPhase, MaintenanceState, MaintenanceStep};
 
 use super::outcome::is_paused_with;
 use crate::commands::Session;
-use crate::commands::host::drain_delays::Delays;
 use crate::commands::host::drain_progress::{self, DrainProgress};
 use crate::output::Output;
 use crate::side_effects;
@@ -25,7 +24,6 @@ struct HostNotes {
     step: MaintenanceStep,
     waits_for: Option<String>,
     drain: DrainProgress,
-    delays: Delays,
     obstacles: Vec<String>,
     is_empty: bool,
 }
@@ -125,8 +123,7 @@ impl HostNotes {
             return;
         };
         let Some(drain) = &host.drain else { return };
-        let mut obstacles = self.delays.read(session, &host).await;
-        obstacles.extend(self.drain.report(session.out, &host, phase));
+        let obstacles = self.drain.report(session.out, &host, phase);
         if drain.phase() == phase && !obstacles.is_empty() && obstacles != self.obstacles {
             let goal = drain_progress::goal(name, phase);
             session

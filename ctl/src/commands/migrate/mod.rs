@@ -362,7 +362,7 @@ async fn cancel(session: &Session, id: &str, args: &WaitArgs) -> Result<()> {
     session.out.done(&seen, &seen.sentence())?;
     if seen.phase == MigrationPhase::Done {
         let message = format!(
-            "cannot cancel {id}, it was already committed: {} runs on {}",
+            "cannot cancel {id}, it was already committed: {} was handed over to {}",
             seen.vm, seen.to
         );
         return Err(CliError::with_code(Exit::Refused, Code::MigrationEnded, message));

@@ -40,9 +40,8 @@ pub async fn run(
             "{name} does not run, so its volumes move without {options}"
         ));
     }
-    let nothing_moved = (begun.state == OperationState::Succeeded && !has_volume).then(|| {
-        format!("no data was moved: {name} does not run, and its volumes need no copy; it gets a host when it starts")
-    });
+    let nothing_moved = (begun.state == OperationState::Succeeded && !has_volume)
+        .then(|| format!("no data was moved: {name} does not run, and its volumes need no copy"));
     let Some(deadline) = deadline else {
         let sentence =
             nothing_moved.unwrap_or_else(|| with_wait_hint(&format!("started to {}", begun.title), Some(id)));

@@ -19,7 +19,7 @@ pub struct NotifyTargetSettings {
     pub url: Option<String>,
     /// Login or token; `{}` removes them. Required if the target has some and its server changes. Answers never include them.
     pub credentials: Option<NotifyCredentials>,
-    /// Form of the messages. Default: `mail` for `mailto:`, and otherwise `json`.
+    /// Form of the messages. Default: `mail`, `teams` or `discord` by the URL, and otherwise `json`.
     pub format: Option<NotifyFormat>,
     /// Lowest severity that is sent. Default: `warning`.
     pub severity: Option<NotifySeverity>,

@@ -20,6 +20,9 @@ use crate::vmm::reports::{Report, Reported, add_commit_parts};
 pub(super) const REPORT_RETRY_INTERVAL: Duration = Duration::from_millis(100);
 /// Pause after a liveness report, so that the desired state has time to reflect it.
 const LIVENESS_REPORT_INTERVAL: Duration = Duration::from_secs(2);
+/// Interval at which a frozen guest is reported again, because a new leader does not know of it. Shorter than the 10 s after
+/// which an absent problem counts as ended.
+const PAUSED_REPORT_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Reports whether the VMM hangs, whenever the desired state's `unresponsive` flag disagrees with the watchdog.
 pub(super) async fn report_liveness(context: &Context, vmm: &VmmHandle, watchdog: &Watchdog) {
@@ -111,6 +114,7 @@ pub(super) async fn report(context: &Context, vmm: &VmmHandle) {
             changed = info.changed() => if changed.is_err() { std::future::pending::<()>().await },
             _ = epoch_confirmed.changed() => {}
             _ = lease_revision.changed() => {}
+            () = sleep(PAUSED_REPORT_INTERVAL), if reported.is_paused() => reported.repeat_state(),
         }
     }
 }

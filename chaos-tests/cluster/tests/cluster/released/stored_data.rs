@@ -45,6 +45,7 @@ const LIVE_KEYS: [(&str, &[&str]); 7] = [
             "role",
             "matched",
             "certificate_until_s",
+            "failure_tolerance",
             "no_spare",
             "no_failover",
             "staying_down",

@@ -301,6 +301,7 @@ fn check_reads(seed: u64, state: &State, visible: &Visible<'_>) -> usize {
         let shown = Vm {
             broken_rules: drover_state::broken_rules(state, vm),
             no_failover: drover_state::failover_obstacle(state, vm),
+            status: Some(crate::status::vms::status(state, vm)),
             ..vm.clone()
         };
         had_secrets.push(check(seed, visible, Ok(shown)));

@@ -479,6 +479,21 @@ mod tests {
     }
 
     #[test]
+    fn failed_switch_off_is_repeated_when_the_login_works_again() {
+        let mut state = host1_is_lost();
+        let access = crate::bmc_access(&state, "host1").unwrap();
+        let note = |login_rejected| Kind::NoteBmcCheck(access.note(None, login_rejected));
+        change(&mut state, end(Some("refused"))).unwrap();
+        for login_rejected in [false, true] {
+            change(&mut state, note(login_rejected)).unwrap();
+            assert_eq!(power_orders(&state), []);
+        }
+        change(&mut state, note(false)).unwrap();
+        assert_eq!(power_orders(&state).len(), 1);
+        assert_eq!(state.host("host1").unwrap().bmc.as_ref().unwrap().problem, None);
+    }
+
+    #[test]
     fn bmc_does_not_switch_off_an_empty_host_or_a_majority_of_hosts() {
         let mut state = host1_is_lost();
         change(&mut state, Kind::HostDown(HostDown { host: "host2".into() })).unwrap();

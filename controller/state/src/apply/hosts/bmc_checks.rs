@@ -7,6 +7,8 @@ use prost::Message;
 use super::bmc_identity::changed_bmc_system;
 use crate::apply::{Applied, Tx, bounded};
 use crate::event_kind;
+use crate::levels::BMC_RETRIES;
+use crate::scheduling::fencing::is_lost;
 use crate::state::State;
 use crate::state::digest::digest;
 
@@ -49,11 +51,15 @@ impl Tx<'_> {
         let name = &note.host;
         let is_current =
             bmc_access(self.state, name).is_some_and(|access| access.digest() == note.login_digest);
+        let retries = self.state.feature_level >= BMC_RETRIES;
         let Some(bmc) = self.known_host("host", name)?.bmc.as_mut().filter(|_| is_current) else {
             return Ok(self.host_response(name));
         };
         let problem = note.problem.as_ref().map(bounded);
-        bmc.login_rejected = note.login_rejected;
+        let was_rejected = std::mem::replace(&mut bmc.login_rejected, note.login_rejected);
+        let works_again = retries && was_rejected && !note.login_rejected && problem.is_none();
+        // A login that works again has the same effect on a failed switch-off as one that is set again.
+        let repeats_switch_off = works_again && bmc.switching_off_ms == 0 && bmc.problem.take().is_some();
         if let Some(system) = note
             .system
             .as_ref()
@@ -79,6 +85,9 @@ impl Tx<'_> {
         }
         if note.system.is_some() {
             self.compare_bmcs();
+        }
+        if repeats_switch_off && self.state.host(name).is_some_and(is_lost) {
+            self.schedule_switch_off(name);
         }
         Ok(self.host_response(name))
     }

@@ -15,7 +15,7 @@ use drover_proto::{ApiError, Code};
 
 use crate::apply::{Applied, Tx, reason};
 use crate::event_kind;
-use crate::levels::{FAILOVER, LOST_SHUTDOWNS, OWN_HOST_RESTARTS, RESTORED_LEASES};
+use crate::levels::{CONFIRMED_OFF, FAILOVER, LOST_SHUTDOWNS, OWN_HOST_RESTARTS, RESTORED_LEASES};
 use crate::state::{State, host_of, occupies, spec_of};
 
 impl Tx<'_> {
@@ -130,6 +130,10 @@ impl Tx<'_> {
     pub(crate) fn on_host_off(&mut self, host: &str, who: &str) {
         let message = format!("{who} confirmed that {host} is off: nothing runs there");
         self.host_event(event_kind!("host.confirmed_off"), host, message);
+        let is_recorded = self.state.feature_level >= CONFIRMED_OFF && !self.state.host_is_up(host);
+        if is_recorded && let Some(known) = self.state.hosts.get_mut(host) {
+            known.confirmed_off = true;
+        }
         self.end_post_copy_sources(host);
         self.stop_awaiting_host(host);
         self.end_stray_runs(host, |_| true);

@@ -309,7 +309,7 @@ impl Tx<'_> {
         let was_down = host.state() == HostState::Down;
         if was_down {
             host.set_state(HostState::Up);
-            host.changed_ms = now_ms;
+            (host.changed_ms, host.confirmed_off) = (now_ms, false);
             if let Some(bmc) = &mut host.bmc {
                 // Keep a pending switch-on, because the heartbeat may predate the switch-off.
                 bmc.switching_off_ms = 0;

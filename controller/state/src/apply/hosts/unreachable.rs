@@ -15,6 +15,7 @@ use drover_proto::{ApiError, Code};
 use crate::apply::{Applied, Tx, bounded};
 use crate::event_kind;
 use crate::hosts::check_not_switching_off;
+use crate::levels::BMC_RETRIES;
 use crate::scheduling::fencing::runs_to_end;
 
 impl Tx<'_> {
@@ -55,8 +56,17 @@ impl Tx<'_> {
         Ok(self.host_response(name))
     }
 
-    /// Marks the host as reachable again. Cancels fencing, and a switch-off that has not been ordered yet.
+    /// Marks the host as reachable again. Cancels fencing, and a switch-off that has not been ordered yet. A host that is up
+    /// again also loses the failure of its last switch-off.
     pub(super) fn end_unreachable(&mut self, name: &str) {
+        let bmc = self.state.host(name).and_then(|host| host.bmc.as_ref());
+        if bmc.is_some_and(|bmc| bmc.problem.is_some())
+            && self.state.feature_level >= BMC_RETRIES
+            && self.state.host_is_up(name)
+            && let Some(bmc) = self.state.hosts.get_mut(name).and_then(|host| host.bmc.as_mut())
+        {
+            bmc.problem = None;
+        }
         if self
             .state
             .host(name)

@@ -608,7 +608,7 @@ impl Tx<'_> {
         let (now_ms, restores) = (self.now_ms, self.state.lineage.restores);
         if let Ok(known) = self.known_host("host", host) {
             known.set_state(HostState::Up);
-            (known.restores, known.changed_ms) = (restores, now_ms);
+            (known.restores, known.changed_ms, known.confirmed_off) = (restores, now_ms, false);
         }
         let refuses_runs = self.state.restored_backup.is_some();
         for name in self.vms_on(host) {

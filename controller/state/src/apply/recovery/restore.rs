@@ -340,7 +340,7 @@ impl Tx<'_> {
                 (bmc.switching_off_ms, bmc.ordered, bmc.switching_on) = (0, false, false);
                 bmc.found_off = false;
             }
-            (host.unreachable, host.fenced_ms) = (None, 0);
+            (host.unreachable, host.fenced_ms, host.confirmed_off) = (None, 0, false);
             if let Some(drain) = &mut host.drain {
                 (drain.ceph_cleared, drain.ceph_obstacle) = (false, None);
             }

@@ -14,7 +14,8 @@ use drover_proto::v1::{CommandResponse, Host, MoveGroup};
 use super::volumes::answer;
 use crate::apply::{Applied, Tx, reason};
 use crate::event_kind;
-use crate::state::{State, spec_of};
+use crate::levels::NEXT_HOSTS;
+use crate::state::{State, occupies, spec_of};
 use crate::storage::local_pools::local_pool;
 use crate::storage::pool_choice::is_open;
 use crate::storage::volume_moves::group_of;
@@ -104,7 +105,7 @@ impl Tx<'_> {
         self.note_moved_volume(last);
     }
 
-    /// Moves the VM's host pin and its unplaced volumes, which need no copy, to `host`.
+    /// Moves the VM's host pin and its unplaced volumes, which need no copy, to `host`. Its next start prefers that host.
     pub(super) fn arrive(&mut self, name: &str, host: &str) {
         let takes_volumes =
             (self.state.host(host)).is_some_and(|host| is_open(host) && local_pool(host).is_some());
@@ -116,6 +117,9 @@ impl Tx<'_> {
             }
         }
         self.move_pin(name, host);
+        if self.state.feature_level >= NEXT_HOSTS && self.state.vm(name).is_some_and(|vm| !occupies(vm)) {
+            host.clone_into(&mut self.vm_mut(name).next_host);
+        }
     }
 
     /// Pins the VM to `host` if it is pinned to another one.

@@ -327,6 +327,7 @@ impl Tx<'_> {
         vm.started_devices_revision = if notes_devices { spec.devices_revision } else { 0 };
         vm.started_ms = now_ms;
         vm.started_because.clear();
+        vm.next_host.clear();
         self.update_lease(name);
         self.clear_devices(name);
         self.forget_guest(name);

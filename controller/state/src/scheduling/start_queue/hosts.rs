@@ -114,7 +114,8 @@ pub(super) fn choose(
 
     // After a power cut, prefer the previous host: all VMs fitted there, and some can run nowhere else.
     let own = host_of(vm);
-    if (vm.ordered_start && risk_of(own) == 0 || restarts_on_own_host(state, vm))
+    if vm.next_host.is_empty()
+        && (vm.ordered_start && risk_of(own) == 0 || restarts_on_own_host(state, vm))
         && check_host(state, spec, purpose, own).is_ok()
         && takes_group(own)
     {
@@ -140,8 +141,8 @@ pub(super) fn choose(
     {
         return Ok(Choice::Later(best));
     }
-    if is_free(&best) {
-        return Ok(Choice::Now(best));
+    if is_free(&best) || best == vm.next_host {
+        return Ok(choice(best));
     }
     // Do not fall back to a riskier host: a broken host that starts no VMs always appears free.
     let other = select(&|host| is_free(host) && takes_group(host))?;

@@ -231,6 +231,21 @@ fn silence_keeps_its_length_when_the_clock_is_set() {
 }
 
 #[test]
+fn silence_of_a_ceph_covers_its_checks_but_that_of_a_check_no_other() {
+    let mut c = cluster();
+    c.ok(silence("ceph/f1", "ceph_warning", HOUR_MS));
+    c.ok(silence("ceph/f1/PG_DAMAGED", "", 2 * HOUR_MS));
+    for (kind, subject, hours) in [
+        ("ceph_warning", "ceph/f1/clocks", 1),
+        ("ceph_warning", "ceph/f2/clocks", 0),
+        ("ceph_error", "ceph/f1/PG_DAMAGED", 2),
+        ("ceph_error", "ceph/f1/writes_blocked", 0),
+    ] {
+        assert_eq!(silenced_hours(&c, kind, subject, ""), hours, "{subject}");
+    }
+}
+
+#[test]
 fn silence_follows_a_renamed_vm() {
     let mut c = cluster();
     c.ok(Kind::CreateVm(message!(CreateVm, spec: vm_spec("old"))));

@@ -208,6 +208,26 @@ fn a_move_refuses_unsuitable_targets_and_chooses_another_host() {
 }
 
 #[test]
+fn a_vm_on_a_shared_pool_starts_where_it_was_moved_while_that_host_fits() {
+    for (is_cordoned, expected) in [(false, "vm1@host3"), (true, "vm1@host1")] {
+        let mut c = cluster(&[]);
+        c.ok(create_volume("root", "nfs", 8 << 20));
+        c.ok(create_with_disks("vm1", &["root"]));
+        c.run("vm1", "host1");
+        end(&mut c, "vm1", stop);
+        let placement = c.vm("vm1").placement.clone();
+        c.ok(move_vm("vm1", "host3", ""));
+        assert_eq!(c.vm("vm1").placement, placement);
+        if is_cordoned {
+            c.ok(cordon("host3"));
+        }
+        c.ok(start("vm1"));
+        assert_eq!(c.serve_queue(&[]), [expected]);
+        assert_eq!(c.vm("vm1").next_host, "");
+    }
+}
+
+#[test]
 fn scattered_volumes_are_gathered_where_most_of_their_data_is() {
     let mut c = stopped();
     c.ok(update("vm1", |vm| vm.host = Some(String::new())));

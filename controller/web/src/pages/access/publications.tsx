@@ -1,6 +1,6 @@
 import { useState } from "preact/hooks";
 
-import { change } from "../../api/client";
+import { prepare } from "../../api/dry-run";
 import { touch, useLive } from "../../api/live";
 import { forbidden } from "../../api/session";
 import { images, networks, publications, stoppedVmsMatching, users } from "../../api/sources";
@@ -10,6 +10,7 @@ import { DialogButton } from "../../parts/dialogs/dialog-button";
 import { Check, Choice, TextField } from "../../parts/forms/field";
 import { LiveTable } from "../../parts/tables/live-table";
 import { NameChoice } from "../../parts/forms/name-choice";
+import { sayWarnings } from "../../parts/feedback/toasts";
 import { Panel } from "../../parts/layout/panel";
 
 type Kind = Publication["kind"];
@@ -81,10 +82,11 @@ function PublishDialog({ onClose }: { onClose: () => void }) {
   const [team, setTeam] = useState("");
   const roles = (useLive(users).value ?? []).flatMap((user) => user.roles);
   const known = [...new Set(roles.flatMap(({ vms }) => vms ?? []))].sort();
+  const request = prepare("POST", "/publications", {
+    body: { kind, name, ...(isForAll ? { all_teams: true } : { teams: [team] }) },
+  });
   const submit = async () => {
-    await change("POST", "/publications", {
-      body: { kind, name, ...(isForAll ? { all_teams: true } : { teams: [team] }) },
-    });
+    sayWarnings(await request.send());
     touch("cluster/");
   };
   const onKind = (chosen: Kind) => {
@@ -92,7 +94,13 @@ function PublishDialog({ onClose }: { onClose: () => void }) {
     setName("");
   };
   return (
-    <FormDialog title="Publish to teams" submit="Publish" onSubmit={submit} onClose={onClose}>
+    <FormDialog
+      title="Publish to teams"
+      submit="Publish"
+      request={request}
+      onSubmit={submit}
+      onClose={onClose}
+    >
       <Choice label="Kind" hint={HINTS[kind]} value={kind} onValue={onKind} options={KINDS} />
       <ObjectField kind={kind} value={name} onValue={setName} />
       <Check checked={isForAll} onValue={setForAll}>
@@ -128,14 +136,21 @@ function ObjectField({ kind, ...field }: { kind: Kind; value: string; onValue: (
 function WithdrawDialog({ publication, onClose }: { publication: Publication; onClose: () => void }) {
   const { kind, name, teams } = publication;
   const [team, setTeam] = useState("");
+  const query = team === "" ? {} : { team };
+  const request = prepare("DELETE", "/publications/{kind}/{object}", { path: { kind, object: name }, query });
   const submit = async () => {
-    const query = team === "" ? {} : { team };
-    await change("DELETE", "/publications/{kind}/{object}", { path: { kind, object: name }, query });
+    await request.send();
     touch("cluster/");
   };
   const options = teams.map((label) => [label, label] as const);
   return (
-    <FormDialog title={`Withdraw ${kind} ${name}`} submit="Withdraw" onSubmit={submit} onClose={onClose}>
+    <FormDialog
+      title={`Withdraw ${kind} ${name}`}
+      submit="Withdraw"
+      request={request}
+      onSubmit={submit}
+      onClose={onClose}
+    >
       <Choice
         label="From"
         hint="Existing clones, volumes and NICs stay"

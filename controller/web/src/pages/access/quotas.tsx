@@ -1,7 +1,8 @@
 import { useState } from "preact/hooks";
 
-import { change, readAll } from "../../api/client";
+import { readAll } from "../../api/client";
 import { consistently, entryOf } from "../../api/current";
+import { prepare } from "../../api/dry-run";
 import { touch, useLive } from "../../api/live";
 import { forbidden } from "../../api/session";
 import { quotas } from "../../api/sources";
@@ -47,8 +48,9 @@ export function QuotasPanel() {
 function Line({ quota }: { quota: Quota }) {
   const { label } = quota;
   const why = forbidden("admin");
+  const request = prepare("DELETE", "/quotas/{label}", { path: { label } });
   const remove = async () => {
-    await change("DELETE", "/quotas/{label}", { path: { label } });
+    await request.send();
     touch("cluster/");
   };
   const confirm = (close: () => void) => (
@@ -56,6 +58,7 @@ function Line({ quota }: { quota: Quota }) {
       title={`Delete the quota of ${label}?`}
       submit="Delete the quota"
       loses="The team can then use all of the cluster's capacity."
+      request={request}
       onSubmit={remove}
       onClose={close}
     />
@@ -118,7 +121,7 @@ function limitsOf({ vcpus, memory, storage }: ReturnType<typeof valuesOf>) {
 /** `quota` is null for a new quota. Its empty fields are not sent, because the team may have a quota already. */
 function LimitsDialog({ quota, onClose }: { quota: Quota | null; onClose: () => void }) {
   const [label, setLabel] = useState(quota?.label ?? "");
-  const { values, field, changes, save } = useEdit(quota, {
+  const { values, field, changes, isEdited, save } = useEdit(quota, {
     reread: async (_, signal) =>
       entryOf(await readAll("/quotas", consistently(signal)), (each) => each.label === label),
     valuesOf,
@@ -127,9 +130,9 @@ function LimitsDialog({ quota, onClose }: { quota: Quota | null; onClose: () => 
   const isKnown = useLive(quotas).value?.some((each) => each.label === label) ?? false;
   const problemOf = (size: string) =>
     size !== "" && parseMib(size, "GiB") === null ? "Enter a size such as 64 or 1.5T, or nothing." : "";
+  const request = prepare("POST", "/quotas", { body: { label, ...changes } });
   const submit = async () => {
-    const send = (limits: typeof changes) => change("POST", "/quotas", { body: { label, ...limits } });
-    await (quota ? save(send) : send(changes));
+    await (quota ? save(request.send) : request.send());
     touch("cluster/");
   };
   const empty = !quota && isKnown ? "Leave empty to keep the team's limit" : "Leave empty for no limit";
@@ -138,6 +141,7 @@ function LimitsDialog({ quota, onClose }: { quota: Quota | null; onClose: () => 
     <FormDialog
       title={quota ? `Quota of ${label}` : "New quota"}
       submit="Save"
+      request={(!quota || isEdited) && request}
       onSubmit={submit}
       onClose={onClose}
     >

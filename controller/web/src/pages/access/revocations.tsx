@@ -1,6 +1,6 @@
 import { useState } from "preact/hooks";
 
-import { change } from "../../api/client";
+import { prepare } from "../../api/dry-run";
 import { list, touch, useLive, type Source } from "../../api/live";
 import type { components } from "../../api/schema";
 import { cluster, users } from "../../api/sources";
@@ -91,8 +91,9 @@ function RevokeDialog({ revoked, onClose }: { revoked: readonly Revocation[]; on
   // Confirm unknown names: a typo would leave the leaked certificate valid.
   const isUnknown = isNamed && name.trim() !== "" && !known.includes(subject);
   const unconfirmed = isUnknown && confirmed !== subject ? "Check the name, and confirm it" : null;
+  const request = prepare("POST", "/revocations", { body: scope === "file" ? { certificate } : { subject } });
   const submit = async () => {
-    await change("POST", "/revocations", { body: scope === "file" ? { certificate } : { subject } });
+    await request.send();
     touch("cluster/");
   };
   return (
@@ -101,6 +102,7 @@ function RevokeDialog({ revoked, onClose }: { revoked: readonly Revocation[]; on
       submit="Revoke"
       danger
       why={scope === "file" && !isCertificate ? "Paste a certificate, without its key" : unconfirmed}
+      request={request}
       onSubmit={submit}
       onClose={onClose}
     >

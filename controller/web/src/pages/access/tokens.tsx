@@ -1,6 +1,6 @@
 import { useState } from "preact/hooks";
 
-import { change } from "../../api/client";
+import { prepare } from "../../api/dry-run";
 import { touch, useLive } from "../../api/live";
 import { session } from "../../api/session";
 import { tokens } from "../../api/sources";
@@ -19,6 +19,8 @@ import { RolesField, rolesInWords } from "./roles-field";
 const DAY_MS = 86_400_000;
 
 type Question = { what: "create" } | { what: "revoke"; token: Token };
+
+const revocation = ({ id }: Token) => prepare("DELETE", "/tokens/{id}", { path: { id } });
 
 export function TokensPanel() {
   const live = useLive(tokens);
@@ -64,8 +66,9 @@ export function TokensPanel() {
               ? `${question.token.user} has to log in again in that browser.`
               : "Programs that use this token lose access to the cluster."
           }
+          request={revocation(question.token)}
           onSubmit={async () => {
-            await change("DELETE", "/tokens/{id}", { path: { id: question.token.id } });
+            await revocation(question.token).send();
             touch("token/");
           }}
           onClose={close}
@@ -121,13 +124,14 @@ function CreateDialog({ onCreated, onClose }: CreateDialogProps) {
   const [description, setDescription] = useState("");
   const [days, setDays] = useState("90");
   const [roles, setRoles] = useState<RoleBinding[]>([]);
+  const body = { description: description || null, roles, valid_ms: Number(days) * DAY_MS };
+  const request = prepare("POST", "/tokens", { body });
   const submit = async () => {
-    const body = { description: description || null, roles, valid_ms: Number(days) * DAY_MS };
-    onCreated(await change("POST", "/tokens", { body }));
+    onCreated(await request.send());
     touch("token/");
   };
   return (
-    <FormDialog title="New token" submit="Create" onSubmit={submit} onClose={onClose}>
+    <FormDialog title="New token" submit="Create" request={request} onSubmit={submit} onClose={onClose}>
       <TextField
         label="Purpose"
         placeholder="backup script"

@@ -1,6 +1,7 @@
 import { useState } from "preact/hooks";
 
-import { change, read } from "../../api/client";
+import { read } from "../../api/client";
+import { prepare } from "../../api/dry-run";
 import { touch, useLive } from "../../api/live";
 import { session } from "../../api/session";
 import { users } from "../../api/sources";
@@ -18,6 +19,8 @@ import { say } from "../../parts/feedback/toasts";
 import { RolesField, rolesInWords } from "./roles-field";
 
 type Question = { what: "create" } | { what: "change" | "delete"; user: User };
+
+const deletion = ({ name }: User) => prepare("DELETE", "/users/{user}", { path: { user: name } });
 
 export function UsersPanel() {
   const live = useLive(users);
@@ -91,8 +94,9 @@ export function UsersPanel() {
           title={`Delete the user ${question.user.name}?`}
           submit={`Delete ${question.user.name}`}
           loses="The user's sessions end, and programs that use the user's tokens lose access to the cluster."
+          request={deletion(question.user)}
           onSubmit={async () => {
-            await change("DELETE", "/users/{user}", { path: { user: question.user.name } });
+            await deletion(question.user).send();
             touch("user/", "token/");
           }}
           onClose={close}
@@ -113,13 +117,14 @@ function CreateDialog({ onClose }: { onClose: () => void }) {
   const [name, setName] = useState("");
   const [password, setPassword] = useState("");
   const [roles, setRoles] = useState<RoleBinding[]>([{ role: "viewer", vms: null }]);
+  const request = prepare("POST", "/users", { body: { name, roles, password: password || null } });
   const submit = async () => {
-    await change("POST", "/users", { body: { name, roles, password: password || null } });
+    await request.send();
     touch("user/");
     say(`User ${name} created`);
   };
   return (
-    <FormDialog title="New user" submit="Create" onSubmit={submit} onClose={onClose}>
+    <FormDialog title="New user" submit="Create" request={request} onSubmit={submit} onClose={onClose}>
       <TextField
         label="Name"
         hint="Lower-case letters, digits and -"
@@ -140,18 +145,25 @@ function CreateDialog({ onClose }: { onClose: () => void }) {
 
 function ChangeDialog({ user, onClose }: { user: User; onClose: () => void }) {
   const path = { user: user.name };
-  const { values, field, save } = useEdit(user, {
+  const { values, field, changes, isEdited, save } = useEdit(user, {
     reread: (_, signal) => read("/users/{user}", { path, signal }),
     valuesOf: ({ roles, disabled }) => ({ roles, disabled, password: "" }),
     changeOf: edited,
   });
+  const request = prepare("PATCH", "/users/{user}", { path, body: changes });
   const submit = async () => {
-    await save((body, ifMatch) => change("PATCH", "/users/{user}", { path, body, ifMatch }));
+    await save(request.send);
     touch("user/", "token/");
     say(`User ${user.name} updated`);
   };
   return (
-    <FormDialog title={`User ${user.name}`} submit="Save" onSubmit={submit} onClose={onClose}>
+    <FormDialog
+      title={`User ${user.name}`}
+      submit="Save"
+      request={isEdited && request}
+      onSubmit={submit}
+      onClose={onClose}
+    >
       <RolesField
         roles={values.roles}
         setRoles={field("roles").onValue}

@@ -1,7 +1,8 @@
 // Lists and edits backup policies.
 
-import { change, readAll } from "../../api/client";
+import { readAll } from "../../api/client";
 import { consistently, entryOf } from "../../api/current";
+import { prepare } from "../../api/dry-run";
 import { touch, useLive } from "../../api/live";
 import { forbidden } from "../../api/session";
 import { backupPolicies, backupStores } from "../../api/sources";
@@ -62,8 +63,9 @@ export function PoliciesPanel() {
 function Line({ policy, stores }: { policy: BackupPolicy; stores: string[] }) {
   const { name, labels, times, days, time_zone, next_run_ms } = policy;
   const why = forbidden("admin");
+  const request = prepare("DELETE", "/backup-policies/{policy}", { path: { policy: name } });
   const remove = async () => {
-    await change("DELETE", "/backup-policies/{policy}", { path: { policy: name } });
+    await request.send();
     touch("backup-policy/");
   };
   const confirm = (close: () => void) => (
@@ -71,6 +73,7 @@ function Line({ policy, stores }: { policy: BackupPolicy; stores: string[] }) {
       title={`Delete the policy ${name}?`}
       submit="Delete the policy"
       loses="Its VMs are no longer backed up at these times. Its backups stay."
+      request={request}
       onSubmit={remove}
       onClose={close}
     />
@@ -152,17 +155,19 @@ function bodyOf(values: ReturnType<typeof valuesOf>) {
 }
 
 function PolicyDialog({ policy, stores, onClose }: PolicyDialogProps) {
-  const { values, field, update, save } = useEdit(policy, {
+  const { values, field, update, changes, isEdited, save } = useEdit(policy, {
     reread: async (_, signal) =>
       entryOf(await readAll("/backup-policies", consistently(signal)), ({ name }) => name === policy?.name),
     valuesOf: (shown) => valuesOf(shown, stores),
     changeOf: byField(bodyOf),
   });
   const keepsSome = values.keepsAll || retentionOf(values.keep) !== null;
+  const path = { policy: values.name };
+  const request = policy
+    ? prepare("PATCH", "/backup-policies/{policy}", { path, body: changes })
+    : prepare("POST", "/backup-policies/{policy}", { path, body: bodyOf(values) });
   const submit = async () => {
-    const path = { policy: values.name };
-    if (policy) await save((body) => change("PATCH", "/backup-policies/{policy}", { path, body }));
-    else await change("POST", "/backup-policies/{policy}", { path, body: bodyOf(values) });
+    await (policy ? save(request.send) : request.send());
     touch("backup-policy/");
   };
   const count = { type: "number", min: 0, required: true } as const;
@@ -172,6 +177,7 @@ function PolicyDialog({ policy, stores, onClose }: PolicyDialogProps) {
       title={policy ? `Policy ${policy.name}` : "New backup policy"}
       submit="Save"
       why={daysProblem(values.days) ?? (keepsSome ? null : "Keep at least one backup")}
+      request={(!policy || isEdited) && request}
       onSubmit={submit}
       onClose={onClose}
     >

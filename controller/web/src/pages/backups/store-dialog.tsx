@@ -16,7 +16,7 @@ import { byField, useEdit } from "../../parts/forms/edit";
 import { Check, Choice, FileField, NameField, TextArea, TextField } from "../../parts/forms/field";
 import { Folded } from "../../parts/layout/folded";
 import { Notice } from "../../parts/feedback/notice";
-import { sayError } from "../../parts/feedback/toasts";
+import { sayWarnings } from "../../parts/feedback/toasts";
 
 async function keyIn(file: File | null): Promise<string> {
   const key = file && parseRecoveryKey(await readText(file.slice(0, 1024)));
@@ -83,20 +83,17 @@ export function StoreDialog({ store, onClose }: { store: BackupStore | null; onC
     download(`${values.name || "drover"}-recovery.key`, new Blob([`${newKey}\n`]));
     setSaved(true);
   };
-  const warn = ({ warnings }: BackupStore) => {
-    for (const { message, code } of warnings)
-      sayError(new ApiError(`Saved with a warning: ${message}`, code));
-  };
   const path = { store: values.name };
   const add = async () => {
     // The form has the cluster's defaults. They are not sent, because older feature levels refuse some of the fields.
     const key = usesNewKey
       ? { recovery_key: newKey }
       : { recovery_key: await keyIn(keyFile), must_exist: true };
-    warn(await change("POST", "/backup-stores/{store}", { path, body: { ...changes, ...key } }));
+    sayWarnings(await change("POST", "/backup-stores/{store}", { path, body: { ...changes, ...key } }));
   };
   const submit = async () => {
-    if (store) await save((body) => change("PATCH", "/backup-stores/{store}", { path, body }).then(warn));
+    if (store)
+      await save(() => change("PATCH", "/backup-stores/{store}", { path, body: changes }).then(sayWarnings));
     else await add();
     touch("backup-store/", "backups/");
   };

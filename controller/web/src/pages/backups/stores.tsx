@@ -1,6 +1,7 @@
 // The list of backup stores.
 
 import { change } from "../../api/client";
+import { prepare } from "../../api/dry-run";
 import { touch, useLive } from "../../api/live";
 import { forbidden } from "../../api/session";
 import { backupStores } from "../../api/sources";
@@ -69,8 +70,9 @@ function Line({ store }: { store: BackupStore }) {
       onClose={close}
     />
   );
+  const removal = prepare("DELETE", "/backup-stores/{store}", { path });
   const remove = async () => {
-    await change("DELETE", "/backup-stores/{store}", { path });
+    await removal.send();
     touch("backup-store/");
   };
   const confirm = (close: () => void) => (
@@ -78,6 +80,7 @@ function Line({ store }: { store: BackupStore }) {
       title={`Remove the store ${name}?`}
       submit="Remove the store"
       loses="The cluster forgets the recovery key. The backups stay, but can be read only with your copy of the key."
+      request={removal}
       onSubmit={remove}
       onClose={close}
     />

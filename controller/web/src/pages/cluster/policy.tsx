@@ -1,4 +1,5 @@
-import { change, read } from "../../api/client";
+import { read } from "../../api/client";
+import { prepare } from "../../api/dry-run";
 import { touch, useLive } from "../../api/live";
 import { forbidden } from "../../api/session";
 import { policy as policySource } from "../../api/sources";
@@ -52,17 +53,24 @@ function bodyOf({ failures, ...switches }: ReturnType<typeof valuesOf>) {
 }
 
 function PolicyDialog({ policy, onClose }: { policy: Policy; onClose: () => void }) {
-  const { values, field, save } = useEdit(policy, {
+  const { values, field, changes, isEdited, save } = useEdit(policy, {
     reread: (_, signal) => read("/cluster/policy", { signal }),
     valuesOf,
     changeOf: byField(bodyOf),
   });
+  const request = prepare("PATCH", "/cluster/policy", { body: changes });
   const submit = async () => {
-    await save((body, ifMatch) => change("PATCH", "/cluster/policy", { body, ifMatch }));
+    await save(request.send);
     touch("cluster/");
   };
   return (
-    <FormDialog title="Cluster policy" submit="Save" onSubmit={submit} onClose={onClose}>
+    <FormDialog
+      title="Cluster policy"
+      submit="Save"
+      request={isEdited && request}
+      onSubmit={submit}
+      onClose={onClose}
+    >
       <TextField
         label="Host failures to tolerate"
         hint="All VMs should be able to restart after this many hosts are lost"

@@ -1,5 +1,6 @@
 import { change } from "../../api/client";
 import { currentCluster } from "../../api/current";
+import { prepare } from "../../api/dry-run";
 import { touch, useLive } from "../../api/live";
 import { forbidden } from "../../api/session";
 import { clusterStatus } from "../../api/sources";
@@ -88,15 +89,17 @@ function SettingsDialog({ cluster, onClose }: { cluster: Cluster; onClose: () =>
       ...policyChange(settings.migration_policy, after.policy),
     }),
   });
+  const { held, ...body } = changes;
+  const request = Object.keys(body).length > 0 && prepare("PATCH", "/cluster/settings", { body });
   const submit = async () => {
-    await save(async ({ held, ...body }) => {
-      if (Object.keys(body).length > 0) await change("PATCH", "/cluster/settings", { body });
+    await save(async () => {
+      if (request) await request.send();
       if (held !== undefined) await change("PATCH", "/cluster/feature-level", { body: { held } });
     });
     touch("cluster/");
   };
   return (
-    <FormDialog title="Cluster settings" submit="Save" onSubmit={submit} onClose={onClose}>
+    <FormDialog title="Cluster settings" submit="Save" request={request} onSubmit={submit} onClose={onClose}>
       <TextField
         label="Lease (ms)"
         hint="2000 to 30000; below 3500 all hosts need witnesses. Highly available guests run this long without controllers and witnesses; a longer lease delays failover"
@@ -139,7 +142,7 @@ function SettingsDialog({ cluster, onClose }: { cluster: Cluster; onClose: () =>
       <Check checked={values.held} onValue={field("held").onValue}>
         Hold the feature level, so that an upgrade can be rolled back
       </Check>
-      {changes.held === false && (
+      {held === false && (
         <Notice tone="warn">Once the level has risen, older controllers cannot run this cluster.</Notice>
       )}
     </FormDialog>

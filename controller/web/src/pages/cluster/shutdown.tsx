@@ -1,6 +1,6 @@
 import { useState } from "preact/hooks";
 
-import { change } from "../../api/client";
+import { prepare } from "../../api/dry-run";
 import { touch, useLive } from "../../api/live";
 import { forbidden } from "../../api/session";
 import { clusterStatus } from "../../api/sources";
@@ -47,8 +47,9 @@ export function ShutdownPanel() {
 
 function ShutdownDialog({ onClose }: { onClose: () => void }) {
   const [seconds, setSeconds] = useState("180");
+  const request = prepare("POST", "/cluster/shutdown", { body: { force_after_ms: Number(seconds) * 1000 } });
   const submit = async () => {
-    await change("POST", "/cluster/shutdown", { body: { force_after_ms: Number(seconds) * 1000 } });
+    await request.send();
     touch("cluster/");
   };
   return (
@@ -56,6 +57,7 @@ function ShutdownDialog({ onClose }: { onClose: () => void }) {
       title="Shut the cluster down?"
       submit="Shut all guests down"
       loses="All guests shut down, the lowest priority first. No VM starts until the hosts have rebooted or you start the cluster."
+      request={request}
       onSubmit={submit}
       onClose={onClose}
     >
@@ -74,12 +76,19 @@ function ShutdownDialog({ onClose }: { onClose: () => void }) {
 }
 
 function StartDialog({ onClose }: { onClose: () => void }) {
+  const request = prepare("POST", "/cluster/start", {});
   const submit = async () => {
-    await change("POST", "/cluster/start", {});
+    await request.send();
     touch("cluster/");
   };
   return (
-    <FormDialog title="Start the cluster?" submit="Start the VMs" onSubmit={submit} onClose={onClose}>
+    <FormDialog
+      title="Start the cluster?"
+      submit="Start the VMs"
+      request={request}
+      onSubmit={submit}
+      onClose={onClose}
+    >
       <p>
         The VMs that ran before the shutdown start again. Make sure that no machine is about to be powered
         off.

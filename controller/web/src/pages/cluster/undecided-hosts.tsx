@@ -3,7 +3,7 @@
 import { useState } from "preact/hooks";
 
 import { ApiError, errorOf } from "../../api/errors";
-import { actOnHost } from "../../api/host-actions";
+import { actOnHost, hostRequest } from "../../api/host-actions";
 import { touch, useLive } from "../../api/live";
 import { forbidden } from "../../api/session";
 import { clusterStatus } from "../../api/sources";
@@ -70,6 +70,7 @@ function ConfirmHostsOff({ hosts, onClose }: { hosts: readonly UndecidedHost[]; 
       submit={`Confirm ${counted(chosen.length, "host")}`}
       loses="Their VMs will start again. They will run twice and corrupt their disks if a host is only disconnected, or if a rebooted host is a copy whose original still runs."
       why={isSeen && chosen.length > 0 ? null : "Select the hosts, and verify their state first"}
+      request={chosen.map(({ name }) => hostRequest(name, "confirm-off"))}
       onSubmit={submit}
       onClose={onClose}
     >

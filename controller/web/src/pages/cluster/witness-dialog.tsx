@@ -1,4 +1,5 @@
-import { change, read } from "../../api/client";
+import { read } from "../../api/client";
+import { prepare } from "../../api/dry-run";
 import { touch } from "../../api/live";
 import type { WitnessChoice } from "../../api/types";
 import { words } from "../../lib/labels";
@@ -31,7 +32,7 @@ function bodyOf({ mode, names }: ReturnType<typeof valuesOf>) {
 }
 
 export function WitnessDialog({ choice, onClose }: { choice: WitnessChoice; onClose: () => void }) {
-  const { values, field, changes, save } = useEdit(choice, {
+  const { values, field, isEdited, save } = useEdit(choice, {
     reread: async (opened, signal) => {
       const { availability } = (await read("/cluster", { signal })).value;
       return { value: availability?.witness_choice ?? opened, etag: null };
@@ -40,15 +41,21 @@ export function WitnessDialog({ choice, onClose }: { choice: WitnessChoice; onCl
     changeOf: byField(bodyOf),
   });
   const { mode } = values;
+  const request = prepare("PATCH", "/cluster/settings", { body: bodyOf(values) });
+  // The form shows an inherited choice as "hosts", and saving it makes that a choice.
+  const confirms = choice.mode === "inherited" && !isEdited;
   const submit = async () => {
-    const send = (body: typeof changes) => change("PATCH", "/cluster/settings", { body });
-    // The form shows an inherited choice as "hosts", and saving it makes that a choice.
-    if (choice.mode === "inherited" && !changes.witnesses) await send(bodyOf(values));
-    else await save(send);
+    await (confirms ? request.send() : save(request.send));
     touch("cluster/");
   };
   return (
-    <FormDialog title="Choose the witnesses" submit="Save" onSubmit={submit} onClose={onClose}>
+    <FormDialog
+      title="Choose the witnesses"
+      submit="Save"
+      request={(confirms || isEdited) && request}
+      onSubmit={submit}
+      onClose={onClose}
+    >
       <Choice label="Witness mode" hint={HINTS[mode]} {...field("mode")} options={MODES} />
       {mode === "named" && (
         <TextField

@@ -1,4 +1,5 @@
-import { change, read } from "../../api/client";
+import { read } from "../../api/client";
+import { prepare } from "../../api/dry-run";
 import { touch } from "../../api/live";
 import type { FirewallPolicy } from "../../api/types";
 import { type DirectionForm, directionForm, NEW_PEER, rulesOf } from "../../lib/firewall";
@@ -28,21 +29,23 @@ function contentOf({ vms, inbound, outbound }: ReturnType<typeof valuesOf>) {
 /** Creates a policy if `policy` is null. */
 export function PolicyDialog({ policy, onClose }: { policy: FirewallPolicy | null; onClose: () => void }) {
   const path = { firewall: policy?.name ?? "" };
-  const { values, field, save } = useEdit(policy, {
+  const { values, field, changes, isEdited, save } = useEdit(policy, {
     reread: (_, signal) => read("/firewall-policies/{firewall}", { path, signal }),
     valuesOf,
     changeOf: byField(contentOf),
   });
   const { name, inbound, outbound } = values;
+  // A policy is replaced as a whole, so the other fields come from its current revision.
+  const replacement = (current: FirewallPolicy | null) => {
+    const body = { ...contentOf(valuesOf(current)), ...changes, revision: current?.revision ?? null };
+    return prepare("POST", "/firewall-policies/{firewall}/replace", { path, body });
+  };
+  const creation = prepare("POST", "/firewall-policies", { body: { name, ...contentOf(values) } });
   const submit = async () => {
     if (policy) {
-      // A policy is replaced as a whole, so the other fields come from its current revision.
-      await save((changes, _, current) => {
-        const body = { ...contentOf(valuesOf(current)), ...changes, revision: current?.revision ?? null };
-        return change("POST", "/firewall-policies/{firewall}/replace", { path, body });
-      });
+      await save((_, current) => replacement(current).send());
     } else {
-      await change("POST", "/firewall-policies", { body: { name, ...contentOf(values) } });
+      await creation.send();
       navigate(at`/firewall/${name}`);
     }
     touch(`firewall/${name}`);
@@ -52,6 +55,7 @@ export function PolicyDialog({ policy, onClose }: { policy: FirewallPolicy | nul
       title={policy ? `Firewall policy ${name}` : "New firewall policy"}
       submit={policy ? "Save" : "Create"}
       why={inbound.isFiltered || outbound.isFiltered ? null : "Filter at least one direction"}
+      request={policy ? isEdited && replacement(policy) : creation}
       onSubmit={submit}
       onClose={onClose}
     >

@@ -1,6 +1,6 @@
 // A firewall policy: its rules, and its VMs with their dropped packets.
 
-import { change } from "../../api/client";
+import { prepare } from "../../api/dry-run";
 import { useLive } from "../../api/live";
 import { forbidden } from "../../api/session";
 import { firewallPolicy, firewallStatus } from "../../api/sources";
@@ -59,8 +59,9 @@ function ruleLines(rules: FirewallRule[] | null, preposition: "from" | "to") {
 function Actions({ policy }: { policy: FirewallPolicy }) {
   const { name } = policy;
   const why = forbidden("operator");
+  const request = prepare("DELETE", "/firewall-policies/{firewall}", { path: { firewall: name } });
   const remove = async () => {
-    await change("DELETE", "/firewall-policies/{firewall}", { path: { firewall: name } });
+    await request.send();
     navigate("/firewall");
   };
   const confirm = (close: () => void) => (
@@ -68,6 +69,7 @@ function Actions({ policy }: { policy: FirewallPolicy }) {
       title={`Delete the policy ${name}?`}
       submit="Delete the policy"
       loses="VMs without another policy are no longer filtered. The others lose the connections that only this policy allows."
+      request={request}
       onSubmit={remove}
       onClose={close}
     />

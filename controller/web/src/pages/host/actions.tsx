@@ -1,6 +1,7 @@
 import { useState } from "preact/hooks";
 
-import { actOnHost, type HostAction, type HostData, removeHost } from "../../api/host-actions";
+import { actOnHost, type HostAction, type HostData, hostRemoval, hostRequest } from "../../api/host-actions";
+import { touch } from "../../api/live";
 import { forbidden } from "../../api/session";
 import type { Host } from "../../api/types";
 import { at } from "../../lib/path";
@@ -25,7 +26,7 @@ const DATA_HINTS: Record<HostData, string> = {
 };
 
 export function Actions({ host }: { host: Host }) {
-  const { name, state, unreachable, fenced_ms, cordon, drain, quarantined_ms, vms } = host;
+  const { name, state, unreachable, fenced_ms, cordon, drain, quarantined_ms, vms, status } = host;
   const [question, setQuestion] = useState<"fence" | "off" | "remove" | null>(null);
   const direct = useAction();
   const operator = forbidden("operator");
@@ -38,11 +39,16 @@ export function Actions({ host }: { host: Host }) {
           Fence
         </Button>
       )}
-      {(state === "down" || unreachable?.code === "witnesses_missing") && (
-        <Button look="main danger" why={admin} onClick={() => setQuestion("off")}>
-          Confirm power-off
-        </Button>
-      )}
+      {(state === "down" || unreachable?.code === "witnesses_missing") &&
+        !status.conditions.includes("confirmed_off") && (
+          <Button
+            look={status.tone === "bad" ? "main danger" : "danger"}
+            why={admin}
+            onClick={() => setQuestion("off")}
+          >
+            Confirm power-off
+          </Button>
+        )}
       {quarantined_ms !== null && (
         <Button why={operator} busy={direct.busy} onClick={act("release", `${name} accepts VMs again`)}>
           Release
@@ -80,13 +86,16 @@ function ConfirmRemoval({ host: { name, ceph }, onClose }: { host: Host; onClose
   const [data, setData] = useState<HostData>("");
   const [ignoreCeph, setIgnoreCeph] = useState(false);
   const leavesCeph = ceph !== null && data !== "keep_record";
+  const request = hostRemoval(name, data, leavesCeph && ignoreCeph);
   return (
     <Confirm
       title={`Remove ${name} from the cluster?`}
       submit={`Remove ${name}`}
       loses="The host's certificate will be rejected. To use the host again, it must rejoin the cluster."
+      request={request}
       onSubmit={async () => {
-        await removeHost(name, data, leavesCeph && ignoreCeph);
+        await request.send();
+        touch(`host/${name}`);
         say(data === "keep_record" ? `A reinstalled machine can join as ${name}` : `${name} removed`);
         navigate("/hosts");
       }}
@@ -117,6 +126,7 @@ function ConfirmFence({ name, onClose }: { name: string; onClose: () => void }) 
       title={`Fence ${name}?`}
       submit={`Fence ${name}`}
       loses="Guests with a lease will pause and restart on other hosts, and lose the contents of their memory. Guests without a lease keep running."
+      request={hostRequest(name, "fence")}
       onSubmit={async () => {
         await actOnHost(name, "fence");
         say(`${name} is being fenced`);
@@ -135,6 +145,7 @@ function ConfirmOff({ name, onClose }: { name: string; onClose: () => void }) {
       submit={`${name} is off`}
       loses="The host's VMs will start on other hosts. If the machine is still running and only unreachable, they will run twice and corrupt their disks."
       why={isSeen ? null : "Verify first that the host is powered off"}
+      request={hostRequest(name, "confirm-off")}
       onSubmit={async () => {
         await actOnHost(name, "confirm-off");
         say(`The VMs of ${name} start elsewhere`);

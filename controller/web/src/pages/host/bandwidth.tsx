@@ -1,7 +1,7 @@
 import { useState } from "preact/hooks";
 
-import { change } from "../../api/client";
 import { currentHost } from "../../api/current";
+import { prepare } from "../../api/dry-run";
 import { touch } from "../../api/live";
 import { forbidden } from "../../api/session";
 import type { Host } from "../../api/types";
@@ -23,25 +23,24 @@ export function BandwidthButton({ host }: { host: Host }) {
 }
 
 function BandwidthDialog({ host, onClose }: { host: Host; onClose: () => void }) {
-  const { field, save } = useEdit(host, {
+  const { field, changes, isEdited, save } = useEdit(host, {
     reread: currentHost,
     valuesOf: (shown) => ({ text: String(shown.migration_bandwidth_mib_s ?? "") }),
     changeOf: byField(({ text }: { text: string }) => ({ bandwidth_mib_s: Number(text) })),
   });
+  const request = prepare("POST", "/hosts/{host}/migration-bandwidth", {
+    path: { host: host.name },
+    body: { bandwidth_mib_s: changes.bandwidth_mib_s ?? 0 },
+  });
   const submit = async () => {
-    await save(({ bandwidth_mib_s = 0 }, ifMatch) =>
-      change("POST", "/hosts/{host}/migration-bandwidth", {
-        path: { host: host.name },
-        body: { bandwidth_mib_s },
-        ifMatch,
-      }),
-    );
+    await save(request.send);
     touch(`host/${host.name}`);
   };
   return (
     <FormDialog
       title={`Migration bandwidth of ${host.name}`}
       submit="Save"
+      request={isEdited && request}
       onSubmit={submit}
       onClose={onClose}
     >

@@ -1,5 +1,5 @@
-import { change } from "../../api/client";
 import { currentHost } from "../../api/current";
+import { prepare } from "../../api/dry-run";
 import { touch } from "../../api/live";
 import { forbidden } from "../../api/session";
 import type { Host } from "../../api/types";
@@ -24,19 +24,27 @@ export function BridgesButton({ host }: { host: Host }) {
 }
 
 function BridgesDialog({ host, onClose }: { host: Host; onClose: () => void }) {
-  const { field, save } = useEdit(host, {
+  const { field, changes, isEdited, save } = useEdit(host, {
     reread: currentHost,
     valuesOf: (shown) => ({ text: addedBridges(shown).join(", ") }),
     changeOf: (before, after) => labelChange(listed(before.text), listed(after.text)),
   });
+  const request = prepare("PATCH", "/hosts/{host}/bridges", {
+    path: { host: host.name },
+    body: { bridges: changes },
+  });
   const submit = async () => {
-    await save((bridges, ifMatch) =>
-      change("PATCH", "/hosts/{host}/bridges", { path: { host: host.name }, body: { bridges }, ifMatch }),
-    );
+    await save(request.send);
     touch(`host/${host.name}`);
   };
   return (
-    <FormDialog title={`Bridges of ${host.name}`} submit="Save" onSubmit={submit} onClose={onClose}>
+    <FormDialog
+      title={`Bridges of ${host.name}`}
+      submit="Save"
+      request={isEdited && request}
+      onSubmit={submit}
+      onClose={onClose}
+    >
       <p>The host offers these in addition to the bridges in its agent's configuration.</p>
       <TextField
         label="Added bridges"

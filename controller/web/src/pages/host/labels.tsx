@@ -1,7 +1,7 @@
 import { useState } from "preact/hooks";
 
-import { change } from "../../api/client";
 import { currentHost } from "../../api/current";
+import { prepare } from "../../api/dry-run";
 import { touch } from "../../api/live";
 import { forbidden } from "../../api/session";
 import type { Host } from "../../api/types";
@@ -24,19 +24,24 @@ export function LabelsButton({ host }: { host: Host }) {
 }
 
 function LabelsDialog({ host, onClose }: { host: Host; onClose: () => void }) {
-  const { field, save } = useEdit(host, {
+  const { field, changes, isEdited, save } = useEdit(host, {
     reread: currentHost,
     valuesOf: ({ labels }) => ({ labels }),
     changeOf: (before, after) => labelChange(before.labels, after.labels),
   });
+  const request = prepare("PATCH", "/hosts/{host}", { path: { host: host.name }, body: { labels: changes } });
   const submit = async () => {
-    await save((labels, ifMatch) =>
-      change("PATCH", "/hosts/{host}", { path: { host: host.name }, body: { labels }, ifMatch }),
-    );
+    await save(request.send);
     touch(`host/${host.name}`);
   };
   return (
-    <FormDialog title={`Labels of ${host.name}`} submit="Save" onSubmit={submit} onClose={onClose}>
+    <FormDialog
+      title={`Labels of ${host.name}`}
+      submit="Save"
+      request={isEdited && request}
+      onSubmit={submit}
+      onClose={onClose}
+    >
       <LabelsField
         of="hosts"
         label="Labels"

@@ -8,7 +8,6 @@ import { availabilityOf } from "../../lib/availability";
 import { counted, mib } from "../../lib/format";
 import { addresses } from "../../lib/links";
 import { at, withQuery } from "../../lib/path";
-import { hostState, vmState } from "../../lib/states";
 import { updatesText } from "../../lib/updates";
 import { LoadCharts } from "../../parts/load/load-charts";
 import { Loaded } from "../../parts/feedback/loaded";
@@ -28,12 +27,12 @@ import { Standing } from "./standing";
 export function HostPage({ name }: { name: string }) {
   const live = useLive(hostSource(name));
   const host = live.value;
-  const state = host && hostState(host);
+  const status = host?.status;
   return (
     <Page
       title={name}
       parent={["/hosts", "Hosts"]}
-      state={state && <Status tone={state.tone}>{state.word}</Status>}
+      state={status && <Status tone={status.tone}>{status.summary}</Status>}
       actions={host && <Actions host={host} />}
     >
       <Loaded live={live}>
@@ -78,6 +77,7 @@ function LoadPanel({ host }: { host: Host }) {
           ["Ceph", host.ceph && <a href="/storage/ceph">{cephSummary(host.ceph)}</a>],
           ["Labels", host.labels.join(", ")],
           ["Up since", host.state === "up" && <Ago ms={host.changed_ms} />],
+          ["Down since", host.state === "down" && <Ago ms={host.changed_ms} />],
           ["Joined", <Ago ms={host.registered_ms} />],
         ]}
       />
@@ -128,14 +128,14 @@ function VmsPanel({ host }: { host: string }) {
             <table>
               <tbody>
                 {items.map((vm) => {
-                  const { tone, word } = vmState(vm);
+                  const { tone, summary } = vm.status;
                   return (
                     <tr key={vm.name}>
                       <th class="wrap">
                         <a href={at`/vms/${vm.name}`}>{vm.name}</a>
                       </th>
                       <td>
-                        <Status tone={tone}>{word}</Status>
+                        <Status tone={tone}>{summary}</Status>
                       </td>
                       <td class="wide">
                         {counted(vm.spec.vcpus, "vCPU")}, {mib(vm.spec.memory_mib)}

@@ -5,6 +5,7 @@ import { at } from "../../lib/path";
 import { callerName } from "../../lib/words";
 import { DrainWaits, RestartingVms } from "../../parts/cluster/drain-notes";
 import { Because, Notice } from "../../parts/feedback/notice";
+import { StatusNotes } from "../../parts/feedback/status-notes";
 import { Ago } from "../../parts/text/time";
 
 /** Whether a sandbox lacks only the layers that require a root agent or the newest kernels. */
@@ -13,7 +14,7 @@ function needsNoAction(sandbox: string): boolean {
 }
 
 export function Standing({ host }: { host: Host }) {
-  const { cordon, drain, quarantined_ms, bmc_problem, bmc_check_problem } = host;
+  const { cordon, drain, bmc_problem, bmc_check_problem } = host;
   const findings = [
     ["Networks", host.networking, "warn"],
     ["NAT", host.nat, "warn"],
@@ -22,20 +23,7 @@ export function Standing({ host }: { host: Host }) {
   ] as const;
   return (
     <>
-      {host.state === "down" && (
-        <Notice tone="bad">
-          The host was lost <Ago ms={host.changed_ms} />. Highly available VMs restart on other hosts
-          automatically. Other VMs wait until the host is back, or until you confirm that it is powered off.
-        </Notice>
-      )}
-      {[host.unreachable, host.problem, host.outage].map(
-        (reason) =>
-          reason && (
-            <Notice key={reason.code} tone={reason.code === "data_folder_slow" ? "warn" : "bad"}>
-              <Because reason={reason} />
-            </Notice>
-          ),
-      )}
+      <StatusNotes status={host.status} />
       {host.bmc_identity?.result === "mismatch" && (
         <Notice tone="warn">The BMC is not used: {host.bmc_identity.message}</Notice>
       )}
@@ -47,12 +35,6 @@ export function Standing({ host }: { host: Host }) {
       {bmc_problem && (
         <Notice tone="warn">
           The BMC could not power the host off: <Because reason={bmc_problem} />
-        </Notice>
-      )}
-      {quarantined_ms !== null && (
-        <Notice tone="warn">
-          The host was lost three times within an hour. It accepts no new VMs until it has been up for an hour
-          or you release it. Quarantined <Ago ms={quarantined_ms} />.
         </Notice>
       )}
       {[cordon, drain].some((each) => each !== null) && (

@@ -4,7 +4,6 @@ import { useLive } from "../../api/live";
 import { hosts } from "../../api/sources";
 import { counted } from "../../lib/format";
 import { at } from "../../lib/path";
-import { hostState } from "../../lib/states";
 import { ButtonLink } from "../../parts/buttons/button-link";
 import { Loaded } from "../../parts/feedback/loaded";
 import { Panel } from "../../parts/layout/panel";
@@ -27,7 +26,7 @@ export function ChooseHostPanel() {
             <table>
               <tbody>
                 {all.map((host) => {
-                  const { tone, word } = hostState(host);
+                  const { tone, summary } = host.status;
                   const isBegun = host.drain !== null;
                   return (
                     <tr key={host.name}>
@@ -35,7 +34,7 @@ export function ChooseHostPanel() {
                         <Name>{host.name}</Name>
                       </th>
                       <td>
-                        <Status tone={tone}>{word}</Status>
+                        <Status tone={tone}>{summary}</Status>
                       </td>
                       <td class="wide">{counted(host.vms, "VM")}</td>
                       <td class="number">

@@ -24,9 +24,8 @@ export function DrainingStep({ host }: { host: Host }) {
   const aborting = useAction();
   const all = useLive(migrations).value?.items ?? [];
   const current = all.filter(({ from, to, phase }) => (from === name || to === name) && !hasEnded(phase));
-  const postCopies = current.filter(({ from, phase }) => from === name && phase === "post-copy");
   const isLeaving = drain?.phase === "moving";
-  const { gone, stuck, left, total } = drainProgress(host);
+  const { gone, stopping, stuck, left, total } = drainProgress(host);
   return (
     <>
       <Panel
@@ -70,14 +69,29 @@ export function DrainingStep({ host }: { host: Host }) {
           {drain?.data_obstacle && <p class="text-warn">{unbroken(drain.data_obstacle.message)}</p>}
           {drain?.ceph_obstacle && <p class="text-warn">{unbroken(drain.ceph_obstacle.message)}</p>}
           {ignoresCeph(host) && <p class="text-warn">This drain does not wait for Ceph.</p>}
-          {postCopies.map(({ id, vm, to }) => (
-            <p key={id}>{`${vm} runs on ${to}, but still needs memory from ${name}. Keep ${name} on.`}</p>
-          ))}
         </div>
       </Panel>
       {current.length > 0 && (
         <Panel title="In progress" flush>
           <MigrationTable migrations={current} withVm />
+        </Panel>
+      )}
+      {stopping.length > 0 && (
+        <Panel title="Shutting down" flush>
+          <table>
+            <tbody>
+              {stopping.map(({ vm }) => (
+                <tr key={vm}>
+                  <th class="wrap">
+                    <a href={at`/vms/${vm}`}>{vm}</a>
+                  </th>
+                  <td>
+                    <Status tone="busy">still on the host</Status>
+                  </td>
+                </tr>
+              ))}
+            </tbody>
+          </table>
         </Panel>
       )}
       {stuck.length > 0 && (
@@ -100,13 +114,13 @@ export function DrainingStep({ host }: { host: Host }) {
         <Panel title={isLeaving ? "Drained" : "On other hosts"} flush>
           <table>
             <tbody>
-              {gone.map(({ vm, to, stopped }) => (
+              {gone.map(({ vm, to, step }) => (
                 <tr key={vm}>
                   <th class="wrap">
                     <a href={at`/vms/${vm}`}>{vm}</a>
                   </th>
                   <td class="wrap">
-                    {stopped && to === null ? (
+                    {step !== "moved" ? (
                       <Status tone="off">shut down</Status>
                     ) : (
                       <Status tone="good">{`on ${to ?? ""}`}</Status>

@@ -6,7 +6,6 @@ import { useLive } from "../../api/live";
 import { host as hostSource, maintenanceRuns } from "../../api/sources";
 import type { Host } from "../../api/types";
 import { ignoresCeph, type Step, stepOf } from "../../lib/drain";
-import { hostState } from "../../lib/states";
 import { Loaded } from "../../parts/feedback/loaded";
 import { Page } from "../../parts/layout/page";
 import { Status } from "../../parts/feedback/status";
@@ -25,15 +24,15 @@ const STEPS: readonly (readonly [Step, string])[] = [
 export function MaintenancePage({ name }: { name: string }) {
   const live = useLive(hostSource(name));
   const run = useLive(maintenanceRuns).value?.find(({ state }) => state === "running");
-  const state = live.value && hostState(live.value);
+  const status = live.value?.status;
   return (
     <Page
       title={`Maintenance of ${name}`}
       parent={["/maintenance", "Maintenance"]}
-      state={state && <Status tone={state.tone}>{state.word}</Status>}
+      state={status && <Status tone={status.tone}>{status.summary}</Status>}
     >
       <p class="for-readers" role="status">
-        {state && `${name} is ${state.word}`}
+        {status && `${name} is ${status.summary}`}
       </p>
       <Loaded live={live}>
         {(host) =>

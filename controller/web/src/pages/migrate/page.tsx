@@ -12,8 +12,9 @@ import { placement, pools as poolsSource, vm as vmSource } from "../../api/sourc
 import type { DryRun, HostFit, Placement, Vm } from "../../api/types";
 import { between, bytes, micros, millis } from "../../lib/format";
 import { diskInWords } from "../../lib/migration";
-import { DEFAULTS, isApplied, type OptionsForm, remedies, requestOf } from "../../lib/migration-options";
+import { DEFAULTS, type OptionsForm, optionsOf, remedies, requestOf } from "../../lib/migration-options";
 import { at } from "../../lib/path";
+import { hasNoRun } from "../../lib/placement";
 import { navigate } from "../../lib/router";
 import { useAction } from "../../parts/feedback/action";
 import { Button } from "../../parts/buttons/button";
@@ -25,7 +26,7 @@ import { Status } from "../../parts/feedback/status";
 import { Name, unbroken } from "../../parts/text/unbroken";
 import { FORECASTS_MAX, useForecasts } from "./forecasts";
 import { Options } from "./options";
-import { hasNoRun, StoppedTargets } from "./stopped";
+import { StoppedTargets } from "./stopped";
 
 const POOL_MISSING = "pool_not_found";
 
@@ -66,7 +67,7 @@ function Targets({ vm, placement }: { vm: Vm; placement: Placement }) {
       .filter(({ obstacle }) => !obstacle)
       .slice(0, FORECASTS_MAX)
       .map(({ host }) => host),
-    pool?.name ?? "",
+    optionsOf({ ...form, pool: pool?.name ?? "" }),
   );
   const why =
     forbidden("operator", vm.spec.labels) ??
@@ -168,7 +169,7 @@ function Outlook({ found, form, setForm }: OutlookProps) {
         </div>
       )}
       {disks}
-      {!forecast.converges && !ways.some((way) => isApplied(way, form)) && (
+      {!forecast.converges && (
         <div class="text-warn">
           {forecast.reason?.message ?? "The migration would not converge"}.{" "}
           {ways.length > 0 && "The migration would converge with one of these options:"}
@@ -181,7 +182,6 @@ function Outlook({ found, form, setForm }: OutlookProps) {
           </div>
         </div>
       )}
-      {ways.some((way) => isApplied(way, form)) && <div class="text-good">Converges with your options</div>}
       {network_delay_s !== null && (
         <div class="text-warn">
           The guest has no network for {network_delay_s} s after the migration: a bridge on the target has a

@@ -15,10 +15,6 @@ import { Panel } from "../../parts/layout/panel";
 import { TargetPoolField } from "../../parts/storage/pool-field";
 import { Name } from "../../parts/text/unbroken";
 
-export function hasNoRun({ state }: Vm): boolean {
-  return state === "stopped" || state === "pending" || state === "failed";
-}
-
 export function StoppedTargets({ vm, placement }: { vm: Vm; placement: Placement }) {
   const [pool, setPool] = useState("");
   const starting = useAction({ quiet: true });
@@ -33,7 +29,7 @@ export function StoppedTargets({ vm, placement }: { vm: Vm; placement: Placement
     <>
       <Notice tone="info">
         The VM is {vm.state}. The volumes that the target cannot reach are copied there, or all of them if you
-        choose a pool. If the VM is pinned, its pin moves too.
+        choose a pool. If the VM is pinned, its pin moves too. Its next start prefers the target.
       </Notice>
       {starting.error && <Problem error={starting.error} />}
       <Panel title="Target host" flush>

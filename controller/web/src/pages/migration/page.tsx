@@ -4,7 +4,7 @@ import "./migration.css";
 
 import { useState } from "preact/hooks";
 
-import { change } from "../../api/client";
+import { prepare } from "../../api/dry-run";
 import { touch, useLive } from "../../api/live";
 import { forbidden } from "../../api/session";
 import { migration as migrationSource, vm as vmSource } from "../../api/sources";
@@ -90,18 +90,16 @@ function Actions({ migration }: { migration: Migration }) {
   const denied = forbidden("operator", labels);
   if (hasEnded(phase)) return <ButtonLink href={at`/vms/${vm}`}>{`Go to ${vm}`}</ButtonLink>;
   const committed = COMMITTED.includes(phase) ? "The VM has already been handed over to the target" : null;
-  const post = (what: "postcopy" | "cancel") => async () => {
-    await change("POST", `/migrations/{id}/${what}`, { path: { id } });
+  const postcopy = prepare("POST", "/migrations/{id}/postcopy", { path: { id } });
+  const cancel = prepare("POST", "/migrations/{id}/cancel", { path: { id } });
+  const post = (request: typeof cancel) => async () => {
+    await request.send();
     touch(`migration/${id}`);
   };
   return (
     <>
       {options.allow_postcopy && (
-        <Button
-          why={denied ?? committed}
-          busy={switching.busy}
-          onClick={() => switching.run(post("postcopy"))}
-        >
+        <Button why={denied ?? committed} busy={switching.busy} onClick={() => switching.run(post(postcopy))}>
           Post-copy now
         </Button>
       )}
@@ -112,7 +110,8 @@ function Actions({ migration }: { migration: Migration }) {
             title={`Cancel the migration of ${vm}?`}
             submit="Cancel the migration"
             loses="The VM stays where it is. Another migration must copy everything again."
-            onSubmit={post("cancel")}
+            request={cancel}
+            onSubmit={post(cancel)}
             onClose={close}
           />
         )}
@@ -147,12 +146,12 @@ function Outcome({ migration }: { migration: Migration }) {
   const what = isVolumeMove(migration) ? "volume move" : `migration from ${from}`;
   if (phase === "done") {
     return (
-      <Notice tone="good">
-        <a href={at`/vms/${vm}`}>{vm}</a> runs on{" "}
+      <Notice tone={reason ? "bad" : "good"}>
+        <a href={at`/vms/${vm}`}>{vm}</a> {from === to ? "stayed on" : "was migrated to"}{" "}
         <a href={at`/hosts/${to}`}>
           <Name>{to}</Name>
         </a>
-        {receipt && `. The ${what} took ${millis(receipt.total_ms)}`}.
+        {receipt && `. The ${what} took ${millis(receipt.total_ms)}`}. {reason && <Because reason={reason} />}
       </Notice>
     );
   }
@@ -161,7 +160,7 @@ function Outcome({ migration }: { migration: Migration }) {
     <Notice tone="warn">
       {reason ? <Because reason={reason} /> : "The migration was aborted"}
       <div>
-        <a href={at`/vms/${vm}`}>{vm}</a> stays on {from}
+        <a href={at`/vms/${vm}`}>{vm}</a> stayed on {from}
         {ended_in && `; aborted in phase ${ended_in}`}.
       </div>
     </Notice>

@@ -1,5 +1,5 @@
-import { change } from "../../api/client";
 import { currentNetwork } from "../../api/current";
+import { prepare } from "../../api/dry-run";
 import { touch, useLive } from "../../api/live";
 import { hosts } from "../../api/sources";
 import type { Network } from "../../api/types";
@@ -33,12 +33,13 @@ export function CreateDialog({ onClose }: { onClose: () => void }) {
   const carriers = useLive(hosts).value ?? [];
   const bridges = [...new Set(carriers.flatMap(({ networks }) => networks))];
   const isolate = values.isolate ?? canIsolate(carriers);
+  const request = prepare("POST", "/networks", { body: networkOf({ ...values, isolate }) });
   const submit = async () => {
-    await change("POST", "/networks", { body: networkOf({ ...values, isolate }) });
+    await request.send();
     navigate(at`/networks/${values.name}`);
   };
   return (
-    <FormDialog title="New network" submit="Create" onSubmit={submit} onClose={onClose}>
+    <FormDialog title="New network" submit="Create" request={request} onSubmit={submit} onClose={onClose}>
       <Choice label="Kind" {...field("kind")} options={KINDS} />
       {kind === "bridge" ? (
         <TextField
@@ -98,14 +99,19 @@ export function ChangeDialog({ network, onClose }: { network: Network; onClose: 
     }),
     changeOf: byField(addressesOf),
   });
+  const request = prepare("PATCH", "/networks/{network}", { path: { network: name }, body: form.changes });
   const submit = async () => {
-    await form.save((body, ifMatch) =>
-      change("PATCH", "/networks/{network}", { path: { network: name }, body, ifMatch }),
-    );
+    await form.save(request.send);
     touch(`network/${name}`);
   };
   return (
-    <FormDialog title={`Addresses of ${name}`} submit="Save" onSubmit={submit} onClose={onClose}>
+    <FormDialog
+      title={`Addresses of ${name}`}
+      submit="Save"
+      request={form.isEdited && request}
+      onSubmit={submit}
+      onClose={onClose}
+    >
       <p>Existing VMs keep their addresses. Only DHCP clients get new DNS servers.</p>
       <AddressFields form={form} />
     </FormDialog>

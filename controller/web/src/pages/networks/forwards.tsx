@@ -1,6 +1,6 @@
 // The port forwards of a NAT network.
 
-import { change } from "../../api/client";
+import { prepare } from "../../api/dry-run";
 import { touch } from "../../api/live";
 import { forbidden } from "../../api/session";
 import type { Network, PortForward } from "../../api/types";
@@ -43,11 +43,11 @@ export function ForwardsPanel({ network }: { network: Network }) {
 function Line({ network, forward }: { network: string; forward: PortForward }) {
   const { protocol, port, vm, vm_port, vm_address } = forward;
   const name = `${protocol}/${port}`;
+  const request = prepare("DELETE", "/networks/{network}/forwards/{protocol}/{port}", {
+    path: { network, protocol, port: String(port) },
+  });
   const remove = async () => {
-    const path = { network, protocol, port };
-    await change("DELETE", "/networks/{network}/forwards/{protocol}/{port}", {
-      path: { ...path, port: String(path.port) },
-    });
+    await request.send();
     touch(`network/${network}`);
   };
   const confirm = (close: () => void) => (
@@ -55,6 +55,7 @@ function Line({ network, forward }: { network: string; forward: PortForward }) {
       title={`Remove the forward of ${name}?`}
       submit="Remove the forward"
       loses={`Its connections to ${vm} end.`}
+      request={request}
       onSubmit={remove}
       onClose={close}
     />
@@ -79,14 +80,21 @@ function Line({ network, forward }: { network: string; forward: PortForward }) {
 function AddDialog({ network, onClose }: { network: Network; onClose: () => void }) {
   const { name, floating_address, vms } = network;
   const { values, field } = useForm(EMPTY_FORWARD);
+  const body = { ...values, port: Number(values.port), vm_port: Number(values.vm_port) };
+  const request = prepare("POST", "/networks/{network}/forwards", { path: { network: name }, body });
   const submit = async () => {
-    const body = { ...values, port: Number(values.port), vm_port: Number(values.vm_port) };
-    await change("POST", "/networks/{network}/forwards", { path: { network: name }, body });
+    await request.send();
     touch(`network/${name}`);
   };
   const hint = `Clients connect to this port of ${floating_address ?? "the gateway host"}`;
   return (
-    <FormDialog title={`Forward a port into ${name}`} submit="Forward" onSubmit={submit} onClose={onClose}>
+    <FormDialog
+      title={`Forward a port into ${name}`}
+      submit="Forward"
+      request={request}
+      onSubmit={submit}
+      onClose={onClose}
+    >
       <Choice label="Protocol" {...field("protocol")} options={PROTOCOLS} />
       <TextField label="External port" hint={hint} {...PORT} {...field("port")} />
       <TextField label="Target VM" options={vms} required {...field("vm")} />

@@ -1,7 +1,7 @@
 // The gateway host, isolation, floating address and name resolution of a NAT network.
 
-import { change } from "../../api/client";
 import { currentNetwork } from "../../api/current";
+import { prepare } from "../../api/dry-run";
 import { touch, useLive } from "../../api/live";
 import { forbidden } from "../../api/session";
 import { hosts } from "../../api/sources";
@@ -45,11 +45,12 @@ export function NatPanel({ network }: NatProps) {
 
 function ChosenHost({ network }: { network: Network }) {
   const { name, gateway_host, preferred_gateway_host } = network;
+  const request = prepare("PATCH", "/networks/{network}", {
+    path: { network: name },
+    body: { preferred_gateway_host },
+  });
   const moveBack = async () => {
-    await change("PATCH", "/networks/{network}", {
-      path: { network: name },
-      body: { preferred_gateway_host },
-    });
+    await request.send();
     touch(`network/${name}`);
   };
   const dialog = (close: () => void) => (
@@ -57,6 +58,7 @@ function ChosenHost({ network }: { network: Network }) {
       title={`Move the gateway of ${name} back?`}
       submit="Move the gateway"
       loses="Connections through the gateway break."
+      request={request}
       onSubmit={moveBack}
       onClose={close}
     />
@@ -110,19 +112,24 @@ function bodyOf({ host, ...values }: ReturnType<typeof valuesOf>) {
 
 function NatDialog({ network, onClose }: NatProps & { onClose: () => void }) {
   const { name } = network;
-  const { values, field, save } = useEdit(network, {
+  const { values, field, changes, isEdited, save } = useEdit(network, {
     reread: currentNetwork,
     valuesOf,
     changeOf: byField(bodyOf),
   });
+  const request = prepare("PATCH", "/networks/{network}", { path: { network: name }, body: changes });
   const submit = async () => {
-    await save((body, ifMatch) =>
-      change("PATCH", "/networks/{network}", { path: { network: name }, body, ifMatch }),
-    );
+    await save(request.send);
     touch(`network/${name}`);
   };
   return (
-    <FormDialog title={`NAT of ${name}`} submit="Save" onSubmit={submit} onClose={onClose}>
+    <FormDialog
+      title={`NAT of ${name}`}
+      submit="Save"
+      request={isEdited && request}
+      onSubmit={submit}
+      onClose={onClose}
+    >
       <GatewayHostChoice {...field("host")} />
       <IsolateCheck checked={values.isolate} onValue={field("isolate").onValue} />
       <TextField

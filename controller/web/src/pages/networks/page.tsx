@@ -1,6 +1,6 @@
 // A network: its settings, its problems and its VMs.
 
-import { change } from "../../api/client";
+import { prepare } from "../../api/dry-run";
 import { useLive } from "../../api/live";
 import { forbidden, seesCluster } from "../../api/session";
 import { network as networkSource } from "../../api/sources";
@@ -42,8 +42,9 @@ export function NetworkPage({ name }: { name: string }) {
 function Actions({ network }: { network: Network }) {
   const { name, subnet, vms } = network;
   const denied = forbidden("operator");
+  const request = prepare("DELETE", "/networks/{network}", { path: { network: name } });
   const remove = async () => {
-    await change("DELETE", "/networks/{network}", { path: { network: name } });
+    await request.send();
     navigate("/networks");
   };
   return (
@@ -62,6 +63,7 @@ function Actions({ network }: { network: Network }) {
             title={`Delete ${name}?`}
             submit={`Delete ${name}`}
             loses="The network's settings are lost."
+            request={request}
             onSubmit={remove}
             onClose={close}
           />

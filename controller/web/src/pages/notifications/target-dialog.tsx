@@ -98,7 +98,8 @@ export function TargetDialog({ target, onClose }: { target: NotifyTarget | null;
   const { values, field } = form;
   const submit = async () => {
     const path = { target: values.name };
-    if (target) await form.save((body) => change("PATCH", "/notify-targets/{target}", { path, body }));
+    if (target)
+      await form.save(() => change("PATCH", "/notify-targets/{target}", { path, body: form.changes }));
     else await change("POST", "/notify-targets/{target}", { path, body: bodyOf(values) });
     touch("notify/");
   };
@@ -117,6 +118,8 @@ export function TargetDialog({ target, onClose }: { target: NotifyTarget | null;
           ["mail", "mail"],
           ["json", "webhook with JSON"],
           ["slack", "Slack, or a compatible chat"],
+          ["teams", "Microsoft Teams"],
+          ["discord", "Discord"],
           ["ntfy", "ntfy"],
           ["heartbeat", "heartbeat for a monitoring service"],
         ]}

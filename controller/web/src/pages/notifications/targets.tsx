@@ -1,6 +1,7 @@
 // The list of notification targets. Only admins may read it.
 
 import { change } from "../../api/client";
+import { prepare } from "../../api/dry-run";
 import { touch, useLive } from "../../api/live";
 import { notifyTargets } from "../../api/sources";
 import type { NotifyTarget } from "../../api/types";
@@ -46,8 +47,9 @@ function Line({ target }: { target: NotifyTarget }) {
   const testing = useAction();
   const test = () => change("POST", "/notify-targets/{target}/test", { path });
   const accepted = `${name} accepted a ${target.heartbeat_ms === null ? "test message" : "heartbeat"}`;
+  const removal = prepare("DELETE", "/notify-targets/{target}", { path });
   const remove = async () => {
-    await change("DELETE", "/notify-targets/{target}", { path });
+    await removal.send();
     touch("notify/");
   };
   const confirm = (close: () => void) => (
@@ -55,6 +57,7 @@ function Line({ target }: { target: NotifyTarget }) {
       title={`Remove the target ${name}?`}
       submit="Remove the target"
       loses="The target gets no more messages, and the cluster forgets its address and credentials."
+      request={removal}
       onSubmit={remove}
       onClose={close}
     />

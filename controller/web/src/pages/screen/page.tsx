@@ -10,7 +10,6 @@ import { forbidden } from "../../api/session";
 import { vm as vmSource } from "../../api/sources";
 import type { KeyboardLayout, Vm } from "../../api/types";
 import { at } from "../../lib/path";
-import { vmState } from "../../lib/states";
 import { Button } from "../../parts/buttons/button";
 import { Confirm } from "../../parts/dialogs/confirm";
 import { Check } from "../../parts/forms/field";
@@ -69,12 +68,12 @@ export function ScreenPage({ name }: { name: string }) {
     viewer.current?.focus();
   };
   const why = isShown && connection.state === "open" ? null : "The screen is not connected";
-  const state = vm && vmState(vm);
+  const status = vm?.status;
   return (
     <Page
       title={`Screen of ${name}`}
       parent={[at`/vms/${name}`, name]}
-      state={state && <Status tone={state.tone}>{state.word}</Status>}
+      state={status && <Status tone={status.tone}>{status.summary}</Status>}
       actions={
         <>
           <span class="muted small">

@@ -1,6 +1,6 @@
 import { useState } from "preact/hooks";
 
-import { change } from "../../api/client";
+import { prepare } from "../../api/dry-run";
 import { touch, useLive } from "../../api/live";
 import { forbidden } from "../../api/session";
 import { pools } from "../../api/sources";
@@ -26,8 +26,9 @@ export function PoolsPanel() {
   const live = useLive(pools);
   const [isOpen, setOpen] = useState(false);
   const [leaving, setLeaving] = useState<string | null>(null);
+  const removal = (pool: string) => prepare("DELETE", "/pools/{pool}", { path: { pool } });
   const remove = async (pool: string) => {
-    await change("DELETE", "/pools/{pool}", { path: { pool } });
+    await removal(pool).send();
     touch("pool/");
   };
   return (
@@ -53,6 +54,7 @@ export function PoolsPanel() {
           title={`Remove pool ${leaving}?`}
           submit={`Remove ${leaving}`}
           loses="Hosts no longer offer this pool. The pool in Ceph is kept."
+          request={removal(leaving)}
           onSubmit={() => remove(leaving)}
           onClose={() => setLeaving(null)}
         />
@@ -130,18 +132,19 @@ function AddDialog({ onClose }: { onClose: () => void }) {
     value: form[key],
     onValue: (value: string) => setForm({ ...form, [key]: value }),
   });
+  const optional = {
+    user: form.user || null,
+    namespace: form.namespace || null,
+    data_pool: form.data_pool || null,
+  };
+  const request = prepare("POST", "/pools", { body: { ...form, ...optional } });
   const submit = async () => {
-    const optional = {
-      user: form.user || null,
-      namespace: form.namespace || null,
-      data_pool: form.data_pool || null,
-    };
-    await change("POST", "/pools", { body: { ...form, ...optional } });
+    await request.send();
     touch("pool/");
     say(`Pool ${form.name} is added; it appears when a host has checked it`);
   };
   return (
-    <FormDialog title="Add a Ceph pool" submit="Add" onSubmit={submit} onClose={onClose}>
+    <FormDialog title="Add a Ceph pool" submit="Add" request={request} onSubmit={submit} onClose={onClose}>
       <TextField label="Name" {...field("name")} required />
       <TextField label="Pool in Ceph" {...field("rbd_pool")} required />
       <TextField label="Configuration file" hint="Absolute path on every host" {...field("conf")} required />

@@ -2,8 +2,9 @@
 
 import { useState } from "preact/hooks";
 
-import { change, readAll, withRetries } from "../../api/client";
+import { readAll, withRetries } from "../../api/client";
 import { consistently } from "../../api/current";
+import { prepare } from "../../api/dry-run";
 import { ApiError } from "../../api/errors";
 import { touch, useLive } from "../../api/live";
 import { forbidden, forbiddenForAllVms } from "../../api/session";
@@ -33,6 +34,8 @@ interface Question {
   entry: TrashEntry;
 }
 
+const deletion = ({ id }: TrashEntry) => prepare("DELETE", "/trash/{entry}", { path: { entry: id } });
+
 export function TrashPanel() {
   const live = useLive(trash);
   const [question, setQuestion] = useState<Question | null>(null);
@@ -61,8 +64,9 @@ export function TrashPanel() {
           title={`Delete ${question.entry.id}?`}
           submit={`Delete ${question.entry.id}`}
           loses="The entry is deleted with its data. This cannot be undone."
+          request={deletion(question.entry)}
           onSubmit={async () => {
-            await change("DELETE", "/trash/{entry}", { path: { entry: question.entry.id } });
+            await deletion(question.entry).send();
             touch("trash/");
           }}
           onClose={close}
@@ -108,13 +112,14 @@ function Line({ entry, ask }: { entry: TrashEntry; ask: (question: Question) => 
 
 function EmptyDialog({ entries, onClose }: { entries: TrashEntry[]; onClose: () => void }) {
   const [seen] = useState(() => new Set(entries.map(({ id }) => id)));
+  const request = prepare("POST", "/empty-trash");
   const submit = async () => {
     const current = await withRetries((signal) => readAll("/trash", consistently(signal)));
     const added = current.find(({ id }) => !seen.has(id));
     if (added) {
       throw new ApiError(`${added.id} has been added to the trash; check it, and try again`, "changed", 412);
     }
-    await change("POST", "/empty-trash");
+    await request.send();
     touch("trash/");
   };
   return (
@@ -122,6 +127,7 @@ function EmptyDialog({ entries, onClose }: { entries: TrashEntry[]; onClose: () 
       title="Empty the trash?"
       submit="Empty the trash"
       loses="All entries for which you are an operator are deleted with their data. This cannot be undone."
+      request={request}
       onSubmit={submit}
       onClose={onClose}
     />
@@ -130,16 +136,23 @@ function EmptyDialog({ entries, onClose }: { entries: TrashEntry[]; onClose: () 
 
 function RestoreDialog({ entry, onClose }: { entry: TrashEntry; onClose: () => void }) {
   const [name, setName] = useState(entry.name);
+  const request = prepare("POST", "/trash/{entry}/restore", {
+    path: { entry: entry.id },
+    body: name === entry.name ? {} : { new_name: name },
+  });
   const submit = async () => {
-    const { notes } = await change("POST", "/trash/{entry}/restore", {
-      path: { entry: entry.id },
-      body: name === entry.name ? {} : { new_name: name },
-    });
+    const { notes } = await request.send();
     for (const subject of ["trash/", `vm/${name}`, `volume/${name}`]) touch(subject);
     say([`${name} is restored`, ...notes.map(({ message }) => message)].join("; "));
   };
   return (
-    <FormDialog title={`Restore ${entry.id}`} submit="Restore" onSubmit={submit} onClose={onClose}>
+    <FormDialog
+      title={`Restore ${entry.id}`}
+      submit="Restore"
+      request={request}
+      onSubmit={submit}
+      onClose={onClose}
+    >
       <TextField
         label="Name"
         hint={entry.kind === "vm" && "The VM comes back stopped, with its deleted volumes"}

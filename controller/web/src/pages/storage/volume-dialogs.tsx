@@ -1,7 +1,8 @@
 import { useState } from "preact/hooks";
 
-import { change, withRetries } from "../../api/client";
+import { withRetries } from "../../api/client";
 import { currentVolume } from "../../api/current";
+import { prepare } from "../../api/dry-run";
 import { touch, useLive } from "../../api/live";
 import { ownTeams, seesCluster } from "../../api/session";
 import { images, pools } from "../../api/sources";
@@ -31,20 +32,21 @@ export function CreateDialog({ onClose, onCreated }: { onClose: () => void; onCr
   const [image, setImage] = useState("");
   const [team, setTeam] = useState(ownTeams()[0] ?? "");
   const found = useLive(images).value ?? [];
+  const request = prepare("POST", "/volumes", {
+    body: {
+      name,
+      pool: pool || null,
+      image: image || null,
+      size_bytes: Number(sizeMib) * MIB,
+      ...(team !== "" && { team }),
+    },
+  });
   const submit = async () => {
-    await change("POST", "/volumes", {
-      body: {
-        name,
-        pool: pool || null,
-        image: image || null,
-        size_bytes: Number(sizeMib) * MIB,
-        ...(team !== "" && { team }),
-      },
-    });
+    await request.send();
     onCreated();
   };
   return (
-    <FormDialog title="New volume" submit="Create" onSubmit={submit} onClose={onClose}>
+    <FormDialog title="New volume" submit="Create" request={request} onSubmit={submit} onClose={onClose}>
       <TextField label="Name" value={name} onValue={setName} required />
       <SizeField label="Size" unit="GiB" value={sizeMib} onValue={setSizeMib} />
       <PoolField value={pool} onValue={setPool} />
@@ -70,8 +72,9 @@ export function MoveDialog({ volume, onClose }: Props) {
   const { name } = volume;
   const [pool, setPool] = useState("");
   const others = (useLive(pools).value ?? []).filter((each) => each.name !== volume.pool);
+  const request = prepare("POST", "/volumes/{volume}/move", { path: { volume: name }, body: { pool } });
   const submit = async () => {
-    await change("POST", "/volumes/{volume}/move", { path: { volume: name }, body: { pool } });
+    await request.send();
     touch(`volume/${name}`);
   };
   return (
@@ -79,6 +82,7 @@ export function MoveDialog({ volume, onClose }: Props) {
       title={`Move ${name} from pool ${volume.pool}`}
       submit="Move"
       why={pool ? null : "Choose a target pool"}
+      request={request}
       onSubmit={submit}
       onClose={onClose}
     >
@@ -104,15 +108,22 @@ export function ResizeDialog({ volume, onClose }: Props) {
   // A volume that was created too large for its pool has no data, and may shrink.
   const mayShrink = !used && hasMib > maxMib;
   const [sizeMib, setSizeMib] = useState(String(hasMib));
+  const request = prepare("PATCH", "/volumes/{volume}", {
+    path: { volume: name },
+    body: { size_bytes: Number(sizeMib) * MIB },
+  });
   const submit = async () => {
-    await change("PATCH", "/volumes/{volume}", {
-      path: { volume: name },
-      body: { size_bytes: Number(sizeMib) * MIB },
-    });
+    await request.send();
     touch(`volume/${name}`);
   };
   return (
-    <FormDialog title={`Resize ${name}`} submit="Resize" onSubmit={submit} onClose={onClose}>
+    <FormDialog
+      title={`Resize ${name}`}
+      submit="Resize"
+      request={request}
+      onSubmit={submit}
+      onClose={onClose}
+    >
       <SizeField
         label="Size"
         unit="GiB"
@@ -131,12 +142,16 @@ export function ResizeDialog({ volume, onClose }: Props) {
 }
 
 export function RenameVolumeDialog({ volume, onClose }: Props) {
-  const rename = async (name: string) => {
-    await change("POST", "/volumes/{volume}/rename", { path: { volume: volume.name }, body: { name } });
-    touch(`volume/${name}`);
-  };
+  const requestOf = (name: string) =>
+    prepare("POST", "/volumes/{volume}/rename", { path: { volume: volume.name }, body: { name } });
   return (
-    <RenameDialog name={volume.name} hint="Its VMs must be stopped" onRename={rename} onClose={onClose} />
+    <RenameDialog
+      name={volume.name}
+      hint="Its VMs must be stopped"
+      requestOf={requestOf}
+      onRenamed={(name) => touch(`volume/${name}`)}
+      onClose={onClose}
+    />
   );
 }
 
@@ -147,13 +162,13 @@ export function DeleteDialog({ volume, onClose }: Props) {
   const fate = purge
     ? "All data on the volume is deleted. This cannot be undone."
     : "The volume goes to the trash, unless that is turned off. Its data is deleted when it expires, or when its pool needs the space.";
+  const request = prepare("DELETE", "/volumes/{volume}", {
+    path: { volume: name },
+    query: purge ? { purge } : {},
+  });
   const submit = async () => {
     const { etag } = await withRetries((signal) => currentVolume(seen, signal));
-    await change("DELETE", "/volumes/{volume}", {
-      path: { volume: name },
-      query: purge ? { purge } : {},
-      ifMatch: etag,
-    });
+    await request.send({ ifMatch: etag });
     touch(`volume/${name}`);
   };
   return (
@@ -163,6 +178,7 @@ export function DeleteDialog({ volume, onClose }: Props) {
       loses={
         volume.export === null ? fate : "The cluster forgets the volume. Its data stays on the NBD server."
       }
+      request={request}
       onSubmit={submit}
       onClose={onClose}
     >

@@ -3,6 +3,7 @@ import "./volumes.css";
 import { useState } from "preact/hooks";
 
 import { change } from "../../api/client";
+import { prepare } from "../../api/dry-run";
 import { touch, useLive } from "../../api/live";
 import { usePagedList } from "../../api/paged";
 import { forbidden, forbiddenForAllVms, labelsOfNewVm } from "../../api/session";
@@ -148,8 +149,9 @@ function Actions({ volume, onAsk }: LineProps) {
   const denied = forbidden("operator");
   const notOwn = forbidden("operator", volume.export === null ? volume.kept_for : []);
   const attached = forbiddenForAllVms("operator") ?? "A VM has the volume as a disk";
+  const cancellation = prepare("POST", "/volumes/{volume}/move/cancel", { path: { volume: name } });
   const cancel = async () => {
-    await change("POST", "/volumes/{volume}/move/cancel", { path: { volume: name } });
+    await cancellation.send();
     touch(`volume/${name}`);
   };
   const protecting = useAction();
@@ -182,6 +184,7 @@ function Actions({ volume, onAsk }: LineProps) {
           title={`Cancel the move of ${name}?`}
           submit="Cancel the move"
           loses="The volume stays in its pool. Another move must copy everything again."
+          request={cancellation}
           onSubmit={cancel}
           onClose={close}
         />

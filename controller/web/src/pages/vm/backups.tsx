@@ -3,6 +3,7 @@
 import { useState } from "preact/hooks";
 
 import { change } from "../../api/client";
+import { prepare, type Prepared } from "../../api/dry-run";
 import { useLive } from "../../api/live";
 import { forbidden } from "../../api/session";
 import { backupStores } from "../../api/sources";
@@ -29,7 +30,7 @@ export function BackupsPanel({ vm }: { vm: Vm }) {
   }
   const path = { vm: vm.name };
   const why = forbidden("operator", vm.spec.labels);
-  const backUp = (store: string) => change("POST", "/vms/{vm}/backups", { path, body: { store } });
+  const backUp = (store: string) => prepare("POST", "/vms/{vm}/backups", { path, body: { store } });
   const verify = (store: string) => change("POST", "/vms/{vm}/verify-backups", { path, query: { store } });
   const actions = (
     <>
@@ -56,7 +57,8 @@ export function BackupsPanel({ vm }: { vm: Vm }) {
             title={`Back up ${vm.name}`}
             submit="Back up"
             stores={stores}
-            start={backUp}
+            requestOf={backUp}
+            start={(store) => backUp(store).send()}
             onClose={close}
           />
         )}
@@ -76,14 +78,19 @@ interface StoreDialogProps {
   title: string;
   submit: string;
   stores: string[];
+  requestOf?: (store: string) => Prepared;
   start: (store: string) => Promise<Operation>;
   onClose: () => void;
 }
 
-function StoreDialog({ stores, start, ...dialog }: StoreDialogProps) {
+function StoreDialog({ stores, requestOf, start, ...dialog }: StoreDialogProps) {
   const [store, setStore] = useState(stores[0] ?? "");
   return (
-    <FormDialog {...dialog} onSubmit={() => start(store).then(announce)}>
+    <FormDialog
+      {...dialog}
+      request={requestOf?.(store) ?? false}
+      onSubmit={() => start(store).then(announce)}
+    >
       <Choice
         label="Store"
         value={store}

@@ -2,8 +2,8 @@
 
 import { useState } from "preact/hooks";
 
-import { change } from "../../api/client";
 import { currentVm } from "../../api/current";
+import { prepare } from "../../api/dry-run";
 import { touch, useLive } from "../../api/live";
 import { forbidden } from "../../api/session";
 import { images } from "../../api/sources";
@@ -25,8 +25,10 @@ interface DialogProps {
   onClose: () => void;
 }
 
+const requestOf = (vm: Vm, body: VmChange) => prepare("PATCH", "/vms/{vm}", { path: { vm: vm.name }, body });
+
 async function update(vm: Vm, body: VmChange, done: string, ifMatch: string | null = null): Promise<void> {
-  await change("PATCH", "/vms/{vm}", { path: { vm: vm.name }, body, ifMatch });
+  await requestOf(vm, body).send({ ifMatch });
   touch(`vm/${vm.name}`, "volume/");
   say(done);
 }
@@ -83,7 +85,13 @@ function InsertDialog({ vm, onClose }: DialogProps) {
   const found = useLive(images).value ?? [];
   const submit = () => update(vm, { cdrom }, `Inserting ${cdrom} into ${vm.name}`);
   return (
-    <FormDialog title={`Insert a CD into ${vm.name}`} submit="Insert" onSubmit={submit} onClose={onClose}>
+    <FormDialog
+      title={`Insert a CD into ${vm.name}`}
+      submit="Insert"
+      request={requestOf(vm, { cdrom })}
+      onSubmit={submit}
+      onClose={onClose}
+    >
       <TextField
         label="ISO image"
         hint={vm.spec.cdrom !== null && `Replaces ${vm.spec.cdrom}`}
@@ -114,7 +122,8 @@ function BootDialog({ vm, onClose }: DialogProps) {
       title={`Boot settings of ${vm.name}`}
       submit="Save"
       why={Object.keys(changes).length === 0 ? "No changes to save" : null}
-      onSubmit={() => save((body, ifMatch) => update(vm, body, `${vm.name} updated`, ifMatch))}
+      request={requestOf(vm, changes)}
+      onSubmit={() => save(({ ifMatch }) => update(vm, changes, `${vm.name} updated`, ifMatch))}
       onClose={onClose}
     >
       {isOperator && isOff(vm) ? (

@@ -2,7 +2,7 @@
 
 import { useEffect, useState } from "preact/hooks";
 
-import { change } from "../../api/client";
+import { prepare, type Prepared } from "../../api/dry-run";
 import { ApiError, errorOf, needsUpgrade } from "../../api/errors";
 import { touch, useLive } from "../../api/live";
 import { forbidden } from "../../api/session";
@@ -27,10 +27,9 @@ interface Started {
   name: string;
 }
 
-async function start(vm: string, name: string, pool: string, copy: CopyOptions): Promise<Started> {
+async function start(request: Prepared<{ id: string }>, name: string, copy: CopyOptions): Promise<Started> {
   try {
-    const body = { name, ...copy, ...(pool !== "" && { pool }) };
-    const { id } = await change("POST", "/vms/{vm}/clone", { path: { vm }, body });
+    const { id } = await request.send();
     touch(`operation/${id}`);
     return { id, name };
   } catch (error) {
@@ -71,11 +70,14 @@ function CloneDialog({ vm, onStarted, onClose }: CloneDialogProps) {
   const [name, setName] = useState("");
   const [pool, setPool] = useState("");
   const [copy, setCopy] = useState<CopyOptions>({});
+  const body = { name, ...copy, ...(pool !== "" && { pool }) };
+  const request = prepare("POST", "/vms/{vm}/clone", { path: { vm: vm.name }, body });
   return (
     <FormDialog
       title={`Clone ${vm.name}`}
       submit="Clone"
-      onSubmit={() => start(vm.name, name, pool, copy).then(onStarted)}
+      request={request}
+      onSubmit={() => start(request, name, copy).then(onStarted)}
       onClose={onClose}
     >
       {vm.state === "running" ? (

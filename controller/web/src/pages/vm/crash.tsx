@@ -2,7 +2,7 @@
 
 import { useState } from "preact/hooks";
 
-import { change } from "../../api/client";
+import { prepare } from "../../api/dry-run";
 import { touch, useLive } from "../../api/live";
 import { forbidden } from "../../api/session";
 import { vmCrash } from "../../api/sources";
@@ -55,8 +55,9 @@ export function NmiButton({ vm }: { vm: Vm }) {
   const why =
     forbidden("vm-user", vm.spec.labels) ??
     (vm.state === "running" ? null : `The VM is ${vm.state}; only running VMs can get an NMI`);
+  const request = prepare("POST", "/vms/{vm}/nmi", { path: { vm: vm.name } });
   const submit = async () => {
-    await change("POST", "/vms/{vm}/nmi", { path: { vm: vm.name } });
+    await request.send();
     touch(`vm/${vm.name}`);
     say(`NMI requested for ${vm.name}`);
   };
@@ -70,6 +71,7 @@ export function NmiButton({ vm }: { vm: Vm }) {
           title={`Send an NMI to ${vm.name}?`}
           submit={`Interrupt ${vm.name}`}
           danger
+          request={request}
           onSubmit={submit}
           onClose={() => setOpen(false)}
         >

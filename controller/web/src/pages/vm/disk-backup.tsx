@@ -1,6 +1,6 @@
 // Excludes a disk from backups, or includes it again.
 
-import { change } from "../../api/client";
+import { prepare } from "../../api/dry-run";
 import { touch, useLive } from "../../api/live";
 import { forbidden } from "../../api/session";
 import { backupStores, volume as volumeSource } from "../../api/sources";
@@ -16,8 +16,10 @@ export function DiskBackupButton({ volume }: { volume: string }) {
   const including = useAction();
   if (stores.length === 0 || !found) return null;
   const shared = { little: true, look: "quiet", why: forbidden("admin") } as const;
+  const requestOf = (excluded: boolean) =>
+    prepare("POST", "/volumes/{volume}/backup", { path: { volume }, body: { excluded } });
   const set = async (excluded: boolean) => {
-    await change("POST", "/volumes/{volume}/backup", { path: { volume }, body: { excluded } });
+    await requestOf(excluded).send();
     touch(`volume/${volume}`);
   };
   const confirm = (close: () => void) => (
@@ -25,6 +27,7 @@ export function DiskBackupButton({ volume }: { volume: string }) {
       title={`Exclude ${volume} from backups?`}
       submit="Exclude"
       loses="New backups lack this disk, so its data cannot be restored from them."
+      request={requestOf(true)}
       onSubmit={() => set(true)}
       onClose={close}
     />

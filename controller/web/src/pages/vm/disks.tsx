@@ -1,6 +1,7 @@
 import { useState } from "preact/hooks";
 
 import { change } from "../../api/client";
+import { prepare } from "../../api/dry-run";
 import { touch, useLive } from "../../api/live";
 import { forbidden, seesCluster } from "../../api/session";
 import { pools, volume as volumeSource } from "../../api/sources";
@@ -23,8 +24,10 @@ export function DisksPanel({ vm }: { vm: Vm }) {
   const [isOpen, setOpen] = useState(false);
   const [leaving, setLeaving] = useState<Disk | null>(null);
   const why = forbidden("operator", vm.spec.labels) ?? whyNoHotPlug(vm);
+  const detachment = (volume: string) =>
+    prepare("DELETE", "/vms/{vm}/disks/{volume}", { path: { vm: vm.name, volume } });
   const detach = async (volume: string) => {
-    await change("DELETE", "/vms/{vm}/disks/{volume}", { path: { vm: vm.name, volume } });
+    await detachment(volume).send();
     touch(`vm/${vm.name}`);
     say(vm.state === "running" ? `The guest was asked to release ${volume}` : `${volume} is detached`);
   };
@@ -79,6 +82,7 @@ export function DisksPanel({ vm }: { vm: Vm }) {
           title={`Detach ${leaving.volume} from ${vm.name}?`}
           submit={`Detach ${leaving.volume}`}
           loses="The guest loses this disk once it has released it. Unmount it in the guest first. The volume and its data are kept."
+          request={detachment(leaving.volume)}
           onSubmit={() => detach(leaving.volume)}
           onClose={() => setLeaving(null)}
         />
@@ -130,11 +134,12 @@ function DiskPool({ vm, disk }: { vm: Vm; disk: Disk }) {
 function AttachDialog({ vm, onClose }: { vm: Vm; onClose: () => void }) {
   const [volume, setVolume] = useState("");
   const [isReadOnly, setReadOnly] = useState(false);
+  const request = prepare("POST", "/vms/{vm}/disks", {
+    path: { vm: vm.name },
+    body: { volume, read_only: isReadOnly },
+  });
   const submit = async () => {
-    const { operation } = await change("POST", "/vms/{vm}/disks", {
-      path: { vm: vm.name },
-      body: { volume, read_only: isReadOnly },
-    });
+    const { operation } = await request.send();
     touch(`vm/${vm.name}`, "volume/");
     say(
       operation
@@ -143,7 +148,13 @@ function AttachDialog({ vm, onClose }: { vm: Vm; onClose: () => void }) {
     );
   };
   return (
-    <FormDialog title={`Attach a disk to ${vm.name}`} submit="Attach" onSubmit={submit} onClose={onClose}>
+    <FormDialog
+      title={`Attach a disk to ${vm.name}`}
+      submit="Attach"
+      request={request}
+      onSubmit={submit}
+      onClose={onClose}
+    >
       <VolumeField value={volume} onValue={setVolume} shared={isReadOnly} />
       <Check checked={isReadOnly} onValue={setReadOnly}>
         Read-only

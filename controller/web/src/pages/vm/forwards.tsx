@@ -16,11 +16,12 @@ export function ForwardsPanel({ vm }: { vm: Vm }) {
             </tr>
           </thead>
           <tbody>
-            {vm.forwards.map(({ network, protocol, port, vm_port, address }) => (
+            {vm.forwards.map(({ network, protocol, port, vm_port, address, closed }) => (
               <tr key={`${network} ${protocol}/${port}`}>
                 <th>
                   {protocol}/{port}
                   <div class="small muted">{address === null ? "no address" : `of ${address}`}</div>
+                  {closed && <div class="small text-warn">closed: the VM has no NIC in this network</div>}
                 </th>
                 <td>{vm_port}</td>
                 <td class="wrap">{network}</td>

@@ -1,7 +1,7 @@
 // The rate limits of a VM, and of its individual disks and NICs.
 
-import { change } from "../../api/client";
 import { currentVm } from "../../api/current";
+import { prepare } from "../../api/dry-run";
 import { touch } from "../../api/live";
 import { forbidden } from "../../api/session";
 import type { IoLimits, Vm } from "../../api/types";
@@ -99,16 +99,17 @@ function limitsOf(values: Values) {
 
 function LimitsDialog({ vm, row, onClose }: { vm: Vm; row: Row; onClose: () => void }) {
   const { kind, device } = row;
-  const { values, field, save } = useEdit(vm, {
+  const { values, field, changes, isEdited, save } = useEdit(vm, {
     reread: currentVm,
     valuesOf: (shown) => valuesOf(shown, row),
     changeOf: byField(limitsOf),
   });
+  const request = prepare("PATCH", "/vms/{vm}", {
+    path: { vm: vm.name },
+    body: { io_limits: [{ kind, device, ...changes }] },
+  });
   const submit = async () => {
-    await save((limits, ifMatch) => {
-      const body = { io_limits: [{ kind, device, ...limits }] };
-      return change("PATCH", "/vms/{vm}", { path: { vm: vm.name }, body, ifMatch });
-    });
+    await save(request.send);
     touch(`vm/${vm.name}`);
     say(`The limits of ${nameOf(row)} are saved`);
   };
@@ -117,6 +118,7 @@ function LimitsDialog({ vm, row, onClose }: { vm: Vm; row: Row; onClose: () => v
     <FormDialog
       title={`Limit ${nameOf(row)} of ${vm.name}`}
       submit="Save"
+      request={isEdited && request}
       onSubmit={submit}
       onClose={onClose}
     >

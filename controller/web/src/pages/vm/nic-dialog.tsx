@@ -1,7 +1,7 @@
 import { useState } from "preact/hooks";
 
-import { change } from "../../api/client";
 import { currentVm } from "../../api/current";
+import { prepare } from "../../api/dry-run";
 import { touch, useLive } from "../../api/live";
 import { forbidden } from "../../api/session";
 import { networks } from "../../api/sources";
@@ -39,7 +39,7 @@ function changeOf(before: Values, after: Values) {
 const idOf = ({ mac, network }: Nic) => mac ?? network;
 
 export function NicDialog({ vm, nic, onClose }: { vm: Vm; nic: Nic; onClose: () => void }) {
-  const { values, field, update, save } = useEdit(vm, {
+  const { values, field, update, changes, isEdited, save } = useEdit(vm, {
     reread: currentVm,
     // The cluster refuses the change if the NIC is gone.
     valuesOf: ({ spec }) => valuesOf(spec.nics.find((each) => idOf(each) === idOf(nic)) ?? nic),
@@ -47,9 +47,12 @@ export function NicDialog({ vm, nic, onClose }: { vm: Vm; nic: Nic; onClose: () 
   });
   const [before] = useState(values);
   const known = useLive(networks).value ?? [];
+  const request = prepare("PATCH", "/vms/{vm}/nics/{nic}", {
+    path: { vm: vm.name, nic: idOf(nic) },
+    body: changes,
+  });
   const submit = async () => {
-    const path = { vm: vm.name, nic: idOf(nic) };
-    await save((body, ifMatch) => change("PATCH", "/vms/{vm}/nics/{nic}", { path, body, ifMatch }));
+    await save(request.send);
     touch(`vm/${vm.name}`);
   };
   const hint = "The guest may also send from these. Separated by commas";
@@ -57,6 +60,7 @@ export function NicDialog({ vm, nic, onClose }: { vm: Vm; nic: Nic; onClose: () 
     <FormDialog
       title={`NIC of ${vm.name} in ${nic.network}`}
       submit="Save"
+      request={isEdited && request}
       onSubmit={submit}
       onClose={onClose}
     >

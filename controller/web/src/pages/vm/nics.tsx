@@ -1,6 +1,6 @@
 import { useState } from "preact/hooks";
 
-import { change } from "../../api/client";
+import { prepare } from "../../api/dry-run";
 import { touch, useLive } from "../../api/live";
 import { forbidden } from "../../api/session";
 import { networks } from "../../api/sources";
@@ -20,8 +20,10 @@ export function NicsPanel({ vm }: { vm: Vm }) {
   const [isOpen, setOpen] = useState(false);
   const [leaving, setLeaving] = useState<Nic | null>(null);
   const why = forbidden("operator", vm.spec.labels) ?? whyNoHotPlug(vm);
+  const detachment = (nic: Nic) =>
+    prepare("DELETE", "/vms/{vm}/nics/{nic}", { path: { vm: vm.name, nic: nic.mac ?? nic.network } });
   const detach = async (nic: Nic) => {
-    await change("DELETE", "/vms/{vm}/nics/{nic}", { path: { vm: vm.name, nic: nic.mac ?? nic.network } });
+    await detachment(nic).send();
     touch(`vm/${vm.name}`);
     say(
       vm.state === "running"
@@ -91,6 +93,7 @@ export function NicsPanel({ vm }: { vm: Vm }) {
           title={`Detach the NIC in ${leaving.network} from ${vm.name}?`}
           submit="Detach the NIC"
           loses={`The guest cannot reach ${leaving.network} any more, and its address ${leaving.ip ?? ""} may go to another VM.`}
+          request={detachment(leaving)}
           onSubmit={() => detach(leaving)}
           onClose={() => setLeaving(null)}
         />
@@ -104,13 +107,23 @@ function AttachDialog({ vm, onClose }: { vm: Vm; onClose: () => void }) {
   const [ip, setIp] = useState("");
   const known = useLive(networks).value ?? [];
   const network = chosen ?? defaultNetwork(known);
+  const request = prepare("POST", "/vms/{vm}/nics", {
+    path: { vm: vm.name },
+    body: { network, ip: ip || null },
+  });
   const submit = async () => {
-    await change("POST", "/vms/{vm}/nics", { path: { vm: vm.name }, body: { network, ip: ip || null } });
+    await request.send();
     touch(`vm/${vm.name}`);
     say(`${vm.name} has a NIC in ${network}`);
   };
   return (
-    <FormDialog title={`Attach a NIC to ${vm.name}`} submit="Attach" onSubmit={submit} onClose={onClose}>
+    <FormDialog
+      title={`Attach a NIC to ${vm.name}`}
+      submit="Attach"
+      request={request}
+      onSubmit={submit}
+      onClose={onClose}
+    >
       <TextField
         label="Network"
         value={network}

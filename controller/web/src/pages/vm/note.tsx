@@ -1,5 +1,5 @@
-import { change } from "../../api/client";
 import { currentVm } from "../../api/current";
+import { prepare } from "../../api/dry-run";
 import { touch } from "../../api/live";
 import { forbidden } from "../../api/session";
 import type { Vm } from "../../api/types";
@@ -36,14 +36,15 @@ export function NotePanel({ vm }: Props) {
 }
 
 function NoteDialog({ vm, onClose }: Props & { onClose: () => void }) {
-  const { values, field, save } = useEdit(vm, {
+  const { values, field, changes, isEdited, save } = useEdit(vm, {
     reread: currentVm,
     valuesOf: ({ spec }) => ({ text: spec.note ?? "" }),
     changeOf: byField(({ text }: { text: string }) => ({ note: text.trimEnd() || null })),
   });
   const excess = new TextEncoder().encode(values.text.trimEnd()).length - NOTE_BYTES_MAX;
+  const request = prepare("PATCH", "/vms/{vm}", { path: { vm: vm.name }, body: changes });
   const submit = async () => {
-    await save((body, ifMatch) => change("PATCH", "/vms/{vm}", { path: { vm: vm.name }, body, ifMatch }));
+    await save(request.send);
     touch(`vm/${vm.name}`);
   };
   return (
@@ -51,6 +52,7 @@ function NoteDialog({ vm, onClose }: Props & { onClose: () => void }) {
       title={`Note of ${vm.name}`}
       submit="Save"
       why={excess > 0 ? `The note is ${counted(excess, "byte")} too long` : null}
+      request={isEdited && request}
       onSubmit={submit}
       onClose={onClose}
     >

@@ -26,6 +26,7 @@ export function NowPanel({ vm }: { vm: Vm }) {
               </a>
             ),
           ],
+          ["Next start prefers", vm.next_host],
           ["Start reason", vm.started_because],
           ["Started", vm.started_ms !== null && <Ago ms={vm.started_ms} />],
           ["Restarts", vm.restarts > 0 && `${vm.restarts} since it was started`],

@@ -6,14 +6,13 @@ import { vm as vmSource } from "../../api/sources";
 import type { Vm } from "../../api/types";
 import { remove, shutdown, start, stop } from "../../api/vm-actions";
 import { at } from "../../lib/path";
+import { hasNoRun } from "../../lib/placement";
 import { navigate } from "../../lib/router";
-import { vmState } from "../../lib/states";
 import { ButtonLink } from "../../parts/buttons/button-link";
 import { Loaded } from "../../parts/feedback/loaded";
 import { Page } from "../../parts/layout/page";
 import { Status } from "../../parts/feedback/status";
 import { VmButton } from "../../parts/vms/vm-button";
-import { hasNoRun } from "../migrate/stopped";
 import { CloneButton } from "./clone";
 import { CrashNotice, NmiButton } from "./crash";
 import { OperationsPanel } from "./operations";
@@ -27,12 +26,12 @@ import { TabBar, TabContent } from "./tabs";
 export function VmPage({ name }: { name: string }) {
   const live = useLive(vmSource(name));
   const vm = live.value;
-  const state = vm && vmState(vm);
+  const status = vm?.status;
   return (
     <Page
       title={name}
       parent={["/vms", "VMs"]}
-      state={state && <Status tone={state.tone}>{state.word}</Status>}
+      state={status && <Status tone={status.tone}>{status.summary}</Status>}
       actions={vm && <Actions vm={vm} />}
     >
       <Loaded live={live}>

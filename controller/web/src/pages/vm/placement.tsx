@@ -3,6 +3,7 @@ import { placement } from "../../api/sources";
 import type { HostFit, Vm } from "../../api/types";
 import { counted } from "../../lib/format";
 import { at } from "../../lib/path";
+import { currentHostOf } from "../../lib/placement";
 import { Loaded } from "../../parts/feedback/loaded";
 import { Panel } from "../../parts/layout/panel";
 import { Status } from "../../parts/feedback/status";
@@ -24,7 +25,7 @@ export function PlacementPanel({ vm }: { vm: Vm }) {
                       <Name>{fit.host}</Name>
                     </a>
                   </th>
-                  <td class="wrap">{fit.host === vm.placement.host ? "current host" : <Fit fit={fit} />}</td>
+                  <td class="wrap">{fit.host === currentHostOf(vm) ? "current host" : <Fit fit={fit} />}</td>
                 </tr>
               ))}
             </tbody>
@@ -38,11 +39,13 @@ export function PlacementPanel({ vm }: { vm: Vm }) {
 function Fit({ fit }: { fit: HostFit }) {
   if (fit.obstacle) return <span class="muted">{unbroken(fit.obstacle.message)}</span>;
   const unmet = fit.unmet_preferences > 0 && `, ${counted(fit.unmet_preferences, "preference")} not met`;
+  const free = `, ${Math.round(fit.memory_free_permille / 10)} % of memory free with this VM`;
   return (
     <>
       <Status tone="good">{fit.best ? "fits best" : "fits"}</Status>
       <span class="muted">
-        , {Math.round(fit.memory_free_permille / 10)} % of memory free with this VM{unmet}
+        {!fit.capacity_hidden && free}
+        {unmet}
       </span>
       {fit.blocked_network && (
         <div class="small text-warn">

@@ -1,7 +1,8 @@
 import { useState } from "preact/hooks";
 
-import { change, withRetries } from "../../api/client";
+import { withRetries } from "../../api/client";
 import { currentVm } from "../../api/current";
+import { prepare } from "../../api/dry-run";
 import { touch } from "../../api/live";
 import { forbidden } from "../../api/session";
 import type { Vm } from "../../api/types";
@@ -34,9 +35,10 @@ function RestartDialog(props: { seen: Vm; onClose: () => void }) {
   const [seen] = useState(props.seen);
   const vm = seen.name;
   const [force, setForce] = useState(false);
+  const request = prepare("POST", "/vms/{vm}/restart", { path: { vm }, body: { force } });
   const submit = async () => {
     const { etag } = await withRetries((signal) => currentVm(seen, signal));
-    await change("POST", "/vms/{vm}/restart", { path: { vm }, body: { force }, ifMatch: etag });
+    await request.send({ ifMatch: etag });
     touch(`vm/${vm}`);
     say(`${vm} is restarting`);
   };
@@ -45,6 +47,7 @@ function RestartDialog(props: { seen: Vm; onClose: () => void }) {
       title={`Restart ${vm}?`}
       submit={`Restart ${vm}`}
       danger={force}
+      request={request}
       onSubmit={submit}
       onClose={onClose}
     >

@@ -1,7 +1,7 @@
 import { useState } from "preact/hooks";
 
-import { change } from "../../api/client";
 import { currentVm } from "../../api/current";
+import { prepare } from "../../api/dry-run";
 import { touch, useLive } from "../../api/live";
 import { forbidden } from "../../api/session";
 import { hosts } from "../../api/sources";
@@ -89,6 +89,7 @@ function SettingsDialog({ vm, onClose }: { vm: Vm; onClose: () => void }) {
     field,
     opened,
     changes,
+    isEdited,
     save,
   } = useEdit(vm, {
     reread: currentVm,
@@ -98,8 +99,9 @@ function SettingsDialog({ vm, onClose }: { vm: Vm; onClose: () => void }) {
   const known = useLive(hosts).value ?? [];
   const set = <K extends keyof VmForm>(name: K) => field(name).onValue;
   const isStopped = isOff(vm);
+  const request = prepare("PATCH", "/vms/{vm}", { path: { vm: vm.name }, body: changes });
   const submit = async () => {
-    await save((body, ifMatch) => change("PATCH", "/vms/{vm}", { path: { vm: vm.name }, body, ifMatch }));
+    await save(request.send);
     touch(`vm/${vm.name}`);
     say(`${vm.name} updated`);
   };
@@ -107,7 +109,8 @@ function SettingsDialog({ vm, onClose }: { vm: Vm; onClose: () => void }) {
     <FormDialog
       title={`Settings of ${vm.name}`}
       submit="Save"
-      why={Object.keys(changes).length === 0 ? "No changes to save" : null}
+      why={isEdited ? null : "No changes to save"}
+      request={request}
       onSubmit={submit}
       onClose={onClose}
     >

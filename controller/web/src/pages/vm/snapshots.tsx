@@ -1,6 +1,6 @@
 import { useState } from "preact/hooks";
 
-import { change } from "../../api/client";
+import { prepare } from "../../api/dry-run";
 import { type Live, touch, useLive } from "../../api/live";
 import { forbidden, forbiddenForAllVms } from "../../api/session";
 import { snapshots, snapshotsOf } from "../../api/sources";
@@ -47,6 +47,8 @@ interface Question {
 function nameOf({ id, name, vm_deleted }: Snapshot): string {
   return vm_deleted && name !== id ? `${name} (${id})` : name;
 }
+
+const deletion = ({ id }: Snapshot) => prepare("DELETE", "/snapshots/{id}", { path: { id } });
 
 export function SnapshotsPanel({ vm }: { vm: Vm }) {
   const live = useLive(snapshotsOf(vm.name));
@@ -108,8 +110,9 @@ function SnapshotTable({ vm, live }: { vm: Vm | null; live: Live<Snapshot[]> }) 
           title={`Delete the snapshot ${nameOf(question.snapshot)}?`}
           submit="Delete the snapshot"
           loses={`The snapshot is deleted permanently.${unaffected}`}
+          request={deletion(question.snapshot)}
           onSubmit={async () => {
-            await change("DELETE", "/snapshots/{id}", { path: { id: question.snapshot.id } });
+            await deletion(question.snapshot).send();
             touch(`snapshot/${question.snapshot.id}`);
           }}
           onClose={close}
@@ -206,19 +209,21 @@ function TakeDialog({ vm, onClose }: { vm: Vm; onClose: () => void }) {
   const [isDisksOnly, setDisksOnly] = useState(false);
   const [freeze, setFreeze] = useState<FreezePolicy>("auto");
   const isRunning = vm.state === "running";
+  const body = {
+    name: name || null,
+    ...(isDisksOnly && { disks_only: true }),
+    ...(isDisksOnly && freeze !== "auto" && { freeze }),
+  };
+  const request = prepare("POST", "/vms/{vm}/snapshots", { path: { vm: vm.name }, body });
   const submit = async () => {
-    const body = {
-      name: name || null,
-      ...(isDisksOnly && { disks_only: true }),
-      ...(isDisksOnly && freeze !== "auto" && { freeze }),
-    };
-    await change("POST", "/vms/{vm}/snapshots", { path: { vm: vm.name }, body });
+    await request.send();
     touch(`vm/${vm.name}`);
   };
   return (
     <FormDialog
       title={`Take a snapshot of ${vm.name}`}
       submit="Take the snapshot"
+      request={request}
       onSubmit={submit}
       onClose={onClose}
     >
@@ -248,13 +253,20 @@ function TakeDialog({ vm, onClose }: { vm: Vm; onClose: () => void }) {
 
 function MoveDialog({ snapshot, onClose }: { snapshot: Snapshot; onClose: () => void }) {
   const [pool, setPool] = useState("");
+  const request = prepare("POST", "/snapshots/{id}/move", { path: { id: snapshot.id }, body: { pool } });
   const submit = async () => {
-    await change("POST", "/snapshots/{id}/move", { path: { id: snapshot.id }, body: { pool } });
+    await request.send();
     touch(`snapshot/${snapshot.id}`);
     say(`${snapshot.name} is being moved to pool ${pool}`);
   };
   return (
-    <FormDialog title={`Move ${nameOf(snapshot)}`} submit="Move" onSubmit={submit} onClose={onClose}>
+    <FormDialog
+      title={`Move ${nameOf(snapshot)}`}
+      submit="Move"
+      request={request}
+      onSubmit={submit}
+      onClose={onClose}
+    >
       <p>The snapshot is in pool {snapshot.pool}. Restores wait until it has moved.</p>
       <TextField label="Target pool" value={pool} onValue={setPool} required />
     </FormDialog>
@@ -271,17 +283,21 @@ const WITHOUT_MEMORY = "Restore only the disks, without memory; the VM stays sto
 
 function RestoreDialog({ vm, snapshot, onClose }: RestoreProps) {
   const [omitsMemory, setOmitsMemory] = useState(false);
+  const body = omitsMemory ? { disks_only: true } : {};
+  const request = prepare("POST", "/snapshots/{id}/restore", { path: { id: snapshot.id }, body });
   const submit = async () => {
-    const body = omitsMemory ? { disks_only: true } : {};
-    await change("POST", "/snapshots/{id}/restore", { path: { id: snapshot.id }, body });
+    await request.send();
     touch(`vm/${vm.name}`);
     say(`${vm.name} is being restored from ${snapshot.name}`);
   };
+  const starts = snapshot.disks_only || omitsMemory ? "" : " The VM then runs.";
   return (
     <Confirm
       title={`Restore ${vm.name} from ${snapshot.name}?`}
       submit="Restore"
-      loses={`Everything that ${vm.name} wrote to its disks after this snapshot is lost. The trash keeps the replaced disks for a time, unless it is off or their pool is short of space.`}
+      loses={`Everything that ${vm.name} wrote to its disks after this snapshot is lost. The trash keeps the replaced disks for a time, unless it is off or their pool is short of space.${starts}`}
+      request={request}
+      listsChanges
       onSubmit={submit}
       onClose={onClose}
     >
@@ -301,14 +317,21 @@ function CloneDialog({ vm, snapshot, onClose }: Omit<RestoreProps, "vm"> & { vm:
   const [hasNewAddresses, setNewAddresses] = useState(true);
   const [pool, setPool] = useState("");
   const [copy, setCopy] = useState<CopyOptions>({});
+  const how = omitsMemory ? { disks_only: true } : { new_addresses: hasNewAddresses };
+  const body = { clone: name, ...how, ...copy, ...(pool !== "" && { pool }) };
+  const request = prepare("POST", "/snapshots/{id}/restore", { path: { id: snapshot.id }, body });
   const submit = async () => {
-    const how = omitsMemory ? { disks_only: true } : { new_addresses: hasNewAddresses };
-    const body = { clone: name, ...how, ...copy, ...(pool !== "" && { pool }) };
-    await change("POST", "/snapshots/{id}/restore", { path: { id: snapshot.id }, body });
+    await request.send();
     navigate(at`/vms/${name}`);
   };
   return (
-    <FormDialog title={`New VM from ${nameOf(snapshot)}`} submit="Create" onSubmit={submit} onClose={onClose}>
+    <FormDialog
+      title={`New VM from ${nameOf(snapshot)}`}
+      submit="Create"
+      request={request}
+      onSubmit={submit}
+      onClose={onClose}
+    >
       <p>
         {hasMemory
           ? "The new VM resumes from the snapshot, with its own volumes."

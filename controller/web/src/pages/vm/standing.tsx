@@ -1,51 +1,20 @@
-// Notices about why a VM is not running, and about its operations in progress.
+// Notices about what a VM waits for, and about its operations in progress.
 
 import type { Vm } from "../../api/types";
 import { at } from "../../lib/path";
-import { impairment } from "../../lib/states";
 import { ButtonLink } from "../../parts/buttons/button-link";
-import { Because, Notice } from "../../parts/feedback/notice";
+import { Notice } from "../../parts/feedback/notice";
+import { StatusNotes } from "../../parts/feedback/status-notes";
 import { Ago } from "../../parts/text/time";
 
 export function Standing({ vm }: { vm: Vm }) {
-  const { placement, migration } = vm;
+  const { migration } = vm;
   return (
     <>
-      {vm.state === "unknown" && placement.host !== null && (
-        <Notice
-          tone="bad"
-          actions={
-            <ButtonLink little href={at`/hosts/${placement.host}`}>
-              {`See ${placement.host}`}
-            </ButtonLink>
-          }
-        >
-          Host {placement.host} is lost.{" "}
-          {vm.without_lease
-            ? "The VM may still be running there, so it starts elsewhere only after you confirm that the host is powered off."
-            : "The VM restarts as soon as a suitable host is available."}
-        </Notice>
-      )}
-      {vm.reason && (vm.state !== "running" || impairment(vm)) && (
-        <Notice tone={vm.state === "failed" ? "bad" : "warn"}>
-          <Because reason={vm.reason} />
-          {vm.next_start_ms !== null && (
-            <div>
-              Next attempt <Ago ms={vm.next_start_ms} />
-            </div>
-          )}
-        </Notice>
-      )}
-      {vm.state === "paused" && (
-        <Notice tone="warn">
-          The guest is frozen because neither the controllers nor the witnesses have extended its lease. It
-          resumes when the host reaches the controllers again.
-        </Notice>
-      )}
-      {vm.restarting && vm.state === "running" && (
+      <StatusNotes status={vm.status} />
+      {vm.next_start_ms !== null && (
         <Notice tone="info">
-          The VM starts again when its guest has shut down. If the guest ignores the power button, force the
-          restart.
+          Next attempt <Ago ms={vm.next_start_ms} />
         </Notice>
       )}
       {migration !== null && (

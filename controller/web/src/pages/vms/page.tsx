@@ -10,8 +10,8 @@ import type { Vm } from "../../api/types";
 import type { VmAction } from "../../api/vm-actions";
 import { count, counted, mib } from "../../lib/format";
 import { at } from "../../lib/path";
+import { currentHostOf } from "../../lib/placement";
 import { stillListed } from "../../lib/selection";
-import { vmState } from "../../lib/states";
 import { BulkDialog } from "../../parts/vms/bulk";
 import { ButtonLink } from "../../parts/buttons/button-link";
 import { VmLoad } from "../../parts/load/load-columns";
@@ -135,7 +135,8 @@ function Head({ loaded, chosen, setChosen }: ChosenProps & { loaded: () => Vm[] 
 }
 
 function Row({ vm, number, chosen, setChosen }: ChosenProps & { vm: Vm; number: number }) {
-  const { tone, word } = vmState(vm);
+  const { tone, summary } = vm.status;
+  const host = currentHostOf(vm) ?? vm.next_host;
   const toggle = () => {
     const changed = new Map(chosen);
     if (!changed.delete(vm.name)) changed.set(vm.name, vm);
@@ -157,10 +158,10 @@ function Row({ vm, number, chosen, setChosen }: ChosenProps & { vm: Vm; number: 
         <a href={at`/vms/${vm.name}`}>{vm.name}</a>
       </th>
       <td title={vm.reason?.message}>
-        <Status tone={tone}>{word}</Status> <span class="muted small">{vm.reason?.message}</span>
+        <Status tone={tone}>{summary}</Status> <span class="muted small">{vm.reason?.message}</span>
       </td>
-      <td class="wide" title={vm.placement.host ?? ""}>
-        {vm.placement.host && <a href={at`/hosts/${vm.placement.host}`}>{vm.placement.host}</a>}
+      <td class="wide" title={host ?? ""}>
+        {host && <a href={at`/hosts/${host}`}>{host}</a>}
       </td>
       <td class="wide">
         {vcpus} vCPU, {mib(memory_mib)}

@@ -6,7 +6,7 @@ import { at } from "../../lib/path";
 import { Because } from "../feedback/notice";
 import { unbroken } from "../text/unbroken";
 
-/** The reasons why VMs have not begun to migrate, with their remedies. */
+/** What holds the drain up besides its stuck VMs, with the remedies. */
 export function DrainWaits({ host }: { host: Host }) {
   return (
     <>

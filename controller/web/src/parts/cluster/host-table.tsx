@@ -1,7 +1,6 @@
 import type { Host } from "../../api/types";
 import { counted, mib } from "../../lib/format";
 import { at } from "../../lib/path";
-import { hostState } from "../../lib/states";
 import { updatesText } from "../../lib/updates";
 import { HostLoad } from "../load/load-columns";
 import { Meter } from "../feedback/meter";
@@ -33,7 +32,7 @@ export function HostTable({ hosts }: { hosts: Host[] }) {
       </thead>
       <tbody>
         {hosts.map((host) => {
-          const { tone, word } = hostState(host);
+          const { tone, summary } = host.status;
           return (
             <tr key={host.name}>
               <th class="wrap">
@@ -42,7 +41,7 @@ export function HostTable({ hosts }: { hosts: Host[] }) {
                 </a>
               </th>
               <td>
-                <Status tone={tone}>{word}</Status>
+                <Status tone={tone}>{summary}</Status>
               </td>
               <td class="number">{host.vms}</td>
               <td class="wide">

@@ -4,7 +4,7 @@ import "./operation.css";
 
 import { useEffect, useState } from "preact/hooks";
 
-import { change } from "../../api/client";
+import { prepare } from "../../api/dry-run";
 import { type Live, type Source, touch, useLive } from "../../api/live";
 import { forbiddenForAllVms } from "../../api/session";
 import type { Operation, OperationStep, Page } from "../../api/types";
@@ -145,8 +145,9 @@ interface CancelButtonProps {
 /** Hidden once the operation cannot be cancelled. The cluster checks the role, which depends on the kind. */
 export function CancelButton({ operation, little = false, children }: CancelButtonProps) {
   const { id, title, subjects, can_cancel } = operation;
+  const request = prepare("POST", "/operations/{id}/cancel", { path: { id } });
   const cancel = async () => {
-    await change("POST", "/operations/{id}/cancel", { path: { id } });
+    await request.send();
     touch(`operation/${id}`, ...subjects);
   };
   if (!can_cancel) return null;
@@ -160,6 +161,7 @@ export function CancelButton({ operation, little = false, children }: CancelButt
           title={`Cancel “${title}”?`}
           submit="Cancel the operation"
           loses="Its unfinished work is lost. It cannot be resumed, only started again."
+          request={request}
           onSubmit={cancel}
           onClose={close}
         />

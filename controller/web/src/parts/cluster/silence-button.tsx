@@ -1,6 +1,6 @@
 // Silences a problem, or any subject.
 
-import { change } from "../../api/client";
+import { prepare } from "../../api/dry-run";
 import { touch } from "../../api/live";
 import { forbidden } from "../../api/session";
 import { FormDialog } from "../dialogs/dialog";
@@ -48,20 +48,22 @@ export function SilenceDialog({ problem, onClose }: { problem: Silenced | null; 
     hours: "2",
     comment: "",
   });
+  const body = {
+    subject: values.subject.trim(),
+    kind: values.kind.trim() || ALL_KINDS,
+    duration_ms: Number(values.hours) * HOUR_MS,
+    comment: values.comment.trim(),
+  };
+  const request = prepare("POST", "/silences", { body });
   const submit = async () => {
-    const body = {
-      subject: values.subject.trim(),
-      kind: values.kind.trim() || ALL_KINDS,
-      duration_ms: Number(values.hours) * HOUR_MS,
-      comment: values.comment.trim(),
-    };
-    await change("POST", "/silences", { body });
+    await request.send();
     touch("cluster/");
   };
   return (
     <FormDialog
       title={problem ? `Silence ${problem.subject}` : "Add a silence"}
       submit="Silence"
+      request={request}
       onSubmit={submit}
       onClose={onClose}
     >

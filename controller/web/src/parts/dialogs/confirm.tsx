@@ -2,10 +2,10 @@
 
 import type { ComponentChildren } from "preact";
 
-import { FormDialog } from "./dialog";
+import { FormDialog, type FormDialogProps } from "./dialog";
 import { Notice } from "../feedback/notice";
 
-export interface ConfirmProps {
+export interface ConfirmProps extends Pick<FormDialogProps, "request" | "listsChanges"> {
   /** The question, such as `Delete web?`. */
   title: string;
   /** The verb on the button: never just "OK". */
@@ -19,9 +19,9 @@ export interface ConfirmProps {
   children?: ComponentChildren;
 }
 
-export function Confirm({ title, submit, loses, why = null, onSubmit, onClose, children }: ConfirmProps) {
+export function Confirm({ loses, children, ...dialog }: ConfirmProps) {
   return (
-    <FormDialog title={title} submit={submit} danger why={why} onSubmit={onSubmit} onClose={onClose}>
+    <FormDialog {...dialog} danger>
       <Notice tone="warn">{loses}</Notice>
       {children}
     </FormDialog>

@@ -3,11 +3,13 @@
 import "./dialog.css";
 
 import type { ComponentChildren } from "preact";
-import { useEffect, useId, useLayoutEffect, useRef } from "preact/hooks";
+import { useEffect, useId, useLayoutEffect, useRef, useState } from "preact/hooks";
 
+import type { Prepared } from "../../api/dry-run";
 import { useAction } from "../feedback/action";
 import { Button } from "../buttons/button";
 import { Problem } from "../feedback/notice";
+import { PreviewNotes, usePreview } from "./preview";
 import { useSubmission } from "./submission";
 import { unbroken } from "../text/unbroken";
 
@@ -60,6 +62,10 @@ export interface FormDialogProps extends DialogProps {
   danger?: boolean;
   /** Why the submit button is disabled. */
   why?: string | null;
+  /** The changes that `onSubmit` sends, if they have a dry run, whose answer the dialog shows. False: none for now. */
+  request?: Prepared | readonly Prepared[] | false;
+  /** Whether to list the values that the change replaces, because the form does not show them. */
+  listsChanges?: boolean;
   /** Performs the action. The dialog closes on success and shows the error on failure. Closing it cancels the action. */
   onSubmit: () => Promise<unknown>;
 }
@@ -71,19 +77,32 @@ export function FormDialog({
   submit,
   dismiss = "Cancel",
   danger = false,
-  why,
+  why: obstacle,
+  request,
+  listsChanges = false,
   onSubmit,
 }: FormDialogProps) {
   const action = useAction({ quiet: true });
   const { run, close } = useSubmission(submit, onClose);
+  const form = useRef<HTMLFormElement>(null);
+  const [isValid, setValid] = useState(true);
+  // Any render can change the fields and their rules.
+  // eslint-disable-next-line react-hooks/exhaustive-deps
+  useLayoutEffect(() => setValid(form.current?.matches(":valid") ?? true));
+  // A form that cannot be submitted is not tried out either. It may hold what must not be sent, such as a private key.
+  const preview = usePreview(request && isValid && !obstacle ? [request].flat() : [], action.busy);
+  const why = obstacle ?? (danger ? preview.why : null);
   const send = async (event: SubmitEvent) => {
     event.preventDefault();
     if (!why && (await action.run(() => run(() => onSubmit())))) onClose();
   };
   return (
     <Dialog title={title} onClose={close} busy={action.busy}>
-      <form class="bare" onSubmit={send}>
+      <form ref={form} class="bare" onSubmit={send}>
         {children}
+        {request !== undefined && (
+          <PreviewNotes preview={preview} error={action.error} listsChanges={listsChanges} />
+        )}
         {action.error && <Problem error={action.error} />}
         <footer>
           <Button onClick={close}>{dismiss}</Button>

@@ -14,13 +14,12 @@ export interface LoadedProps<T> {
 export function Loaded<T>({ live, children }: LoadedProps<T>) {
   const { value, error, readMs } = live;
   if (value === null) return error ? <Problem error={error} /> : <p class="muted loading">Loading…</p>;
-  const isGone = error?.status === 404;
   // Connection errors are already shown in the banner above the page.
   const isOwn = error !== null && error.status !== 0;
   return (
     <>
       {isOwn && (
-        <Notice tone={isGone ? "bad" : "warn"}>
+        <Notice tone="warn">
           {error.message}. Last updated <Ago ms={readMs} />.
         </Notice>
       )}

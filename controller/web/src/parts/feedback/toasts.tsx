@@ -5,7 +5,8 @@ import "./toasts.css";
 import { signal } from "@preact/signals";
 import { useLayoutEffect } from "preact/hooks";
 
-import type { ApiError } from "../../api/errors";
+import { ApiError } from "../../api/errors";
+import { warningsOf } from "../../api/warnings";
 import { Button } from "../buttons/button";
 import { Because } from "./notice";
 import { unbroken } from "../text/unbroken";
@@ -41,6 +42,11 @@ export function say(text: string): void {
 
 export function sayError(error: ApiError): void {
   add(error.message, error);
+}
+
+/** Shows the warnings in the result of a change until they are dismissed. */
+export function sayWarnings(result: object): void {
+  for (const text of warningsOf(result)) sayError(new ApiError(`Saved with a warning: ${text}`, "warning"));
 }
 
 export function Toasts() {

@@ -23,8 +23,9 @@ export interface Edit<T, Values, Change> extends Form<Values> {
   /** The object when the dialog was opened. */
   opened: T;
   changes: Change;
+  isEdited: boolean;
   /** Calls `send` unless nothing is edited. Fails once for each conflict, so that saving again overwrites it. */
-  save: (send: (body: Change, ifMatch: string | null, current: T) => Promise<unknown>) => Promise<void>;
+  save: (send: (condition: { ifMatch: string | null }, current: T) => Promise<unknown>) => Promise<void>;
 }
 
 /** A `changeOf` that compares the two forms as whole requests, field by field. */
@@ -40,6 +41,7 @@ export function useEdit<T, Values extends object, Change extends object>(
   const form = useForm(before);
   const reported = useRef<string[]>([]);
   const changes = changeOf(before, form.values, opened);
+  const isEdited = Object.keys(changes).length > 0;
   const checkConflicts = (current: T) => {
     const found = conflicts(changes, changeOf(before, valuesOf(current), opened));
     if (found.every((conflict) => reported.current.includes(conflict))) return;
@@ -48,17 +50,17 @@ export function useEdit<T, Values extends object, Change extends object>(
     throw new ApiError(`${message}. Nothing was saved. Save again to overwrite that change`, "changed");
   };
   const save: Edit<T, Values, Change>["save"] = async (send) => {
-    if (Object.keys(changes).length === 0) return;
+    if (!isEdited) return;
     for (let attempt = 1; ; attempt += 1) {
       const { value: current, etag } = await withRetries((signal) => reread(opened, signal));
       checkConflicts(current);
       try {
-        await send(changes, etag, current);
+        await send({ ifMatch: etag }, current);
         return;
       } catch (error) {
         if (errorOf(error).code !== "changed" || attempt === ATTEMPTS_MAX) throw error;
       }
     }
   };
-  return { ...form, opened, changes, save };
+  return { ...form, opened, changes, isEdited, save };
 }

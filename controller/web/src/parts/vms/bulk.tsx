@@ -11,6 +11,7 @@ import { forEach, type Result } from "../../lib/each";
 import { count, counted } from "../../lib/format";
 import { Button } from "../buttons/button";
 import { Dialog } from "../dialogs/dialog";
+import { PreviewNotes, usePreview } from "../dialogs/preview";
 import { Because, Notice } from "../feedback/notice";
 import { Status } from "../feedback/status";
 import { sayError } from "../feedback/toasts";
@@ -54,6 +55,7 @@ export function BulkDialog({ action, vms: selected, onClose }: BulkProps) {
   const vms = confirmed ?? selected;
   const title = `${action.verb} ${vms.length === 1 ? (vms[0]?.name ?? "") : counted(vms.length, "VM")}`;
   const { run: submit, cancel, close } = useSubmission(title, onClose);
+  const preview = usePreview(confirmed ? [] : selected.map(action.requestOf), false);
   const isGone = useRef(false);
   useLayoutEffect(() => () => void (isGone.current = true), []);
   const run = async () => {
@@ -89,11 +91,12 @@ export function BulkDialog({ action, vms: selected, onClose }: BulkProps) {
           {others > 0 && ` and ${count(others)} more`}
         </p>
         {action.loses && <Notice tone="warn">{action.loses}</Notice>}
+        <PreviewNotes preview={preview} />
         <footer>
           <Button onClick={close}>Cancel</Button>
           <Button
             look={action.loses ? "main danger" : "main"}
-            why={vms.length === 0 ? "The selected VMs have left the list" : null}
+            why={vms.length === 0 ? "The selected VMs have left the list" : action.loses && preview.why}
             onClick={run}
           >
             {title}

@@ -41,6 +41,7 @@ export function VmButton({ action, vm, look, onDone }: VmButtonProps) {
           title={`${verb} ${vm.name}?`}
           submit={`${verb} ${vm.name}`}
           loses={loses}
+          request={action.requestOf(asked)}
           onSubmit={submit}
           onClose={() => setAsked(null)}
         />

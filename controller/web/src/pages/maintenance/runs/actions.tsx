@@ -3,6 +3,7 @@
 import { useState } from "preact/hooks";
 
 import { change } from "../../../api/client";
+import { prepare } from "../../../api/dry-run";
 import { touch } from "../../../api/live";
 import { forbidden } from "../../../api/session";
 import type { MaintenanceRun } from "../../../api/types";
@@ -18,13 +19,17 @@ async function pause(): Promise<void> {
   touch("maintenance/");
 }
 
+const resumption = (skip: string[]) => prepare("POST", "/maintenance/resume", { body: { skip } });
+
 async function resume(skip: string[]): Promise<void> {
-  await change("POST", "/maintenance/resume", { body: { skip } });
+  await resumption(skip).send();
   touch("maintenance/");
 }
 
+const ABORT = prepare("POST", "/maintenance/abort");
+
 async function abort(): Promise<void> {
-  await change("POST", "/maintenance/abort");
+  await ABORT.send();
   touch("maintenance/", "host/");
 }
 
@@ -40,6 +45,7 @@ export function RunActions({ run }: { run: MaintenanceRun }) {
       title={`Abort run ${run.number}?`}
       submit="Abort the run"
       loses="The remaining hosts are not updated. A host that the run has drained stays cordoned until you restore it. An installation that has begun continues."
+      request={ABORT}
       onSubmit={abort}
       onClose={close}
     />
@@ -80,6 +86,7 @@ function SkipDialog({ failed, onClose }: { failed: string[]; onClose: () => void
       title={`Skip ${names.join(", ")}?`}
       submit="Skip and resume"
       loses="A skipped host stays as it is: if it was drained, it stays cordoned until you restore it. The run takes the next host out even while a skipped one is down or drained."
+      request={resumption(names)}
       onSubmit={() => resume(names)}
       onClose={onClose}
     />

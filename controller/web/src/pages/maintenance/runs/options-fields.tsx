@@ -4,7 +4,6 @@ import { useLive } from "../../../api/live";
 import { hosts as hostsSource } from "../../../api/sources";
 import type { Host } from "../../../api/types";
 import { allHostsText, type OptionsForm } from "../../../lib/maintenance-options";
-import { hostState } from "../../../lib/states";
 import { updatesText } from "../../../lib/updates";
 import { Loaded } from "../../../parts/feedback/loaded";
 import { Check, Choice } from "../../../parts/forms/field";
@@ -92,11 +91,11 @@ function HostChecks({ all, chosen, onValue }: HostChecksProps) {
 }
 
 function HostLine({ name, host }: { name: string; host: Host | undefined }) {
-  const state = host ? hostState(host) : { tone: "bad", word: "removed" };
+  const status = host?.status ?? { tone: "bad", summary: "removed" };
   return (
     <>
       <Name>{name}</Name>
-      {state.tone !== "good" && ` (${state.word})`}:{" "}
+      {status.tone !== "good" && ` (${status.summary})`}:{" "}
       <span class="muted">{updatesText(host?.updates ?? null)}</span>
     </>
   );

@@ -1,9 +1,10 @@
 // Sets or changes the schedule of runs.
 
-import { change, read, withRetries } from "../../../api/client";
+import { read, withRetries } from "../../../api/client";
+import { prepare } from "../../../api/dry-run";
 import { ApiError } from "../../../api/errors";
 import { touch } from "../../../api/live";
-import type { MaintenanceSchedule, NewMaintenanceSchedule } from "../../../api/types";
+import type { MaintenanceSchedule } from "../../../api/types";
 import {
   optionsProblem,
   otherOptions,
@@ -36,18 +37,21 @@ export interface ScheduleDialogProps {
 }
 
 export function ScheduleDialog({ schedule, onClose }: ScheduleDialogProps) {
-  const { opened, values, field, update, save } = useEdit(schedule, {
+  const { opened, values, field, update, changes, isEdited, save } = useEdit(schedule, {
     reread,
     valuesOf: scheduleForm,
     changeOf: byField(scheduleFields),
   });
-  const send = (body: NewMaintenanceSchedule) => change("POST", "/maintenance/schedule", { body });
+  const requestOf = (current: MaintenanceSchedule | null) => {
+    const body = scheduleRequest(current, opened ? changes : scheduleFields(values));
+    return prepare("POST", "/maintenance/schedule", { body });
+  };
   const submit = async () => {
     if (opened) {
-      await save((changes, _, current) => send(scheduleRequest(current, changes)));
+      await save((_, current) => requestOf(current).send());
     } else {
       await withRetries((signal) => reread(null, signal));
-      await send(scheduleRequest(null, scheduleFields(values)));
+      await requestOf(null).send();
     }
     touch("maintenance/");
   };
@@ -57,6 +61,7 @@ export function ScheduleDialog({ schedule, onClose }: ScheduleDialogProps) {
       title="Schedule of runs"
       submit="Save"
       why={daysProblem(values.days) ?? optionsProblem(values)}
+      request={(!opened || isEdited) && requestOf(opened)}
       onSubmit={submit}
       onClose={onClose}
     >

@@ -1,6 +1,6 @@
 // Shows and removes the schedule of runs.
 
-import { change } from "../../../api/client";
+import { prepare } from "../../../api/dry-run";
 import { touch, useLive } from "../../../api/live";
 import { forbidden } from "../../../api/session";
 import { maintenanceSchedule } from "../../../api/sources";
@@ -43,8 +43,9 @@ function Details({ schedule }: { schedule: MaintenanceSchedule }) {
 }
 
 function Actions({ schedule }: { schedule: MaintenanceSchedule | null }) {
+  const request = prepare("DELETE", "/maintenance/schedule");
   const remove = async () => {
-    await change("DELETE", "/maintenance/schedule");
+    await request.send();
     touch("maintenance/");
   };
   const confirm = (close: () => void) => (
@@ -52,6 +53,7 @@ function Actions({ schedule }: { schedule: MaintenanceSchedule | null }) {
       title="Remove the schedule?"
       submit="Remove the schedule"
       loses="Hosts are no longer updated automatically. A run that has started continues."
+      request={request}
       onSubmit={remove}
       onClose={close}
     />

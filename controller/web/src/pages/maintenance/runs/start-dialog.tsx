@@ -1,4 +1,4 @@
-import { change } from "../../../api/client";
+import { prepare } from "../../../api/dry-run";
 import { touch } from "../../../api/live";
 import { optionsForm, optionsOf, optionsProblem } from "../../../lib/maintenance-options";
 import { FormDialog } from "../../../parts/dialogs/dialog";
@@ -7,8 +7,9 @@ import { OptionsFields } from "./options-fields";
 
 export function StartDialog({ onClose }: { onClose: () => void }) {
   const { values, update } = useForm(optionsForm());
+  const request = prepare("POST", "/maintenance/runs", { body: optionsOf(values) });
   const start = async () => {
-    await change("POST", "/maintenance/runs", { body: optionsOf(values) });
+    await request.send();
     touch("maintenance/");
   };
   return (
@@ -16,6 +17,7 @@ export function StartDialog({ onClose }: { onClose: () => void }) {
       title="Update hosts"
       submit="Start the run"
       why={optionsProblem(values)}
+      request={request}
       onSubmit={start}
       onClose={onClose}
     >
