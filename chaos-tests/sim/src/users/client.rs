@@ -1,8 +1,10 @@
 //! Calls the service `Controller` as `ctl` does: any controller, and again with the same request id if the outcome is unknown.
 
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use drover_pki::{Identity, IdentityKind, controller_dns, dial};
+use drover_proto::lineage::FORMATION_KEY;
 use drover_proto::v1::DryRunRequest;
 use drover_proto::{ApiError, Code, OPERATION_KEY};
 use prost::Message;
@@ -25,6 +27,9 @@ const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(10);
 const RETRY_INTERVAL: Duration = Duration::from_millis(300);
 /// gRPC puts a flag and a length before each message.
 const PREFIX_BYTES: usize = 5;
+
+/// The Raft group that has answered last. The leader refuses a forwarded call that does not name its group.
+static FORMATION: AtomicU64 = AtomicU64::new(0);
 
 /// A request, already encoded.
 pub struct Request {
@@ -149,7 +154,8 @@ async fn attempt(method: &str, request: &Request) -> Result<Bytes, ApiError> {
         };
         post = post
             .header("drover-caller", user.to_string())
-            .header("drover-token", token);
+            .header("drover-token", token)
+            .header(FORMATION_KEY, FORMATION.load(Ordering::Relaxed));
     }
     if let Some(id) = &request.operation {
         post = post.header(OPERATION_KEY, id);
@@ -162,6 +168,10 @@ async fn attempt(method: &str, request: &Request) -> Result<Bytes, ApiError> {
         .await
         .map_err(|error| unknown(&error))?;
     let answer = answer.map_err(|status| unknown(&status.message()))?;
+    let formation = answer.headers().get(FORMATION_KEY);
+    if let Some(id) = formation.and_then(|id| id.to_str().ok()?.parse().ok()) {
+        FORMATION.store(id, Ordering::Relaxed);
+    }
     if let Some(status) = Status::from_header_map(answer.headers()) {
         return Err(ApiError::from(&status));
     }
