@@ -58,6 +58,8 @@ fn a_note_is_set_shown_as_text_and_removed() {
     let note = "- owner: ada\n- \u{1b}[2Jask first";
     let set = fake.ctl("vm set vm1 --note").arg(note).output().unwrap();
     assert!(set.status.success(), "{set:?}");
+    let answer = String::from_utf8(set.stdout).unwrap();
+    assert!(answer.contains("note: - owner: ada\\n- "), "{answer}");
     assert_says(&fake, "vm show vm1", 0, "- owner: ada");
     assert_says(&fake, "vm show vm1", 0, "- \u{fffd}[2Jask first");
     assert!(fake.run("vm set vm1 --note= -o json").json()["spec"]["note"].is_null());

@@ -15,6 +15,7 @@ use super::{Goal, await_goal};
 use crate::commands::Session;
 use crate::commands::migrate::policy::{POLICY_OPTIONS, PolicyArgs, PolicyChangeArgs};
 use crate::failure::{Exit, Result};
+use crate::text::one_line;
 use crate::units::{parse_duration, parse_mib};
 use crate::wait::{WAIT_DEFAULT, WaitArgs, WaitStatus};
 
@@ -495,7 +496,7 @@ pub async fn set(session: &Session, args: SetArgs) -> Result<()> {
     };
     for (label, value) in view.spec_rows() {
         if shown.contains(&(label, true)) {
-            text += &format!("\n{label}: {value}");
+            text += &format!("\n{label}: {}", one_line(&value));
         }
     }
     session.out.done(&view, &text)
