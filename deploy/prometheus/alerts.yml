@@ -101,6 +101,7 @@ groups:
       - record: subject:drover_problem:unmuted
         expr: group without (planned, silenced) (subject:drover_problem:listed{planned!="true", silenced!="true"})
       # The problems whose absence from the list is not their end: the list is incomplete, or the problem has turned into another.
+      # Ceph's checks share the subject "ceph/FSID" until feature level 5, and some give way to a worse one.
       - record: subject:drover_problem:held
         expr: |
           (
@@ -127,7 +128,6 @@ groups:
               and on (cluster, subject) subject:drover_problem:unmuted{kind=~"backup_unscheduled"}
             or subject:drover_problem:start_seconds{kind=~"backup_maintenance_failed"}
               and on (cluster, subject) subject:drover_problem:unmuted{kind=~"backup_damaged"}
-            # Ceph's checks share the subject "ceph/FSID" until feature level 5, and some give way to a worse one.
             or subject:drover_problem:start_seconds{subject=~"ceph/[^/]+"}
               and on (cluster, kind) subject:drover_problem:unmuted{subject=~"ceph/.+/.+"}
             or subject:drover_problem:start_seconds{subject=~"ceph/.+/.+"}
