@@ -84,8 +84,15 @@ fn doc_after_clippy() -> Command {
 }
 
 pub fn web_pages(_: &Context) -> Vec<Job<'_>> {
-    let pages = npm("web: pages in a browser", Load::Guest, &["browser"]);
-    vec![pages.needing(&[Capability::NewNode, Capability::Chromium])]
+    // On a slow machine, all pages together would reach the time limit of one job. The halves share their server's port.
+    let half = |id, script| {
+        let pages = npm(id, Load::Guest, script).locking("pages");
+        pages.needing(&[Capability::NewNode, Capability::Chromium])
+    };
+    vec![
+        half("web: pages in a browser, 1", &["browser", "--", "--shard=1/2"]),
+        half("web: pages in a browser, 2", &["browser", "--", "--shard=2/2"]),
+    ]
 }
 
 fn npm(id: &str, load: Load, script: &'static [&'static str]) -> Job<'static> {

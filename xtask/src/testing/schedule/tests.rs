@@ -42,7 +42,7 @@ const MEASURED: &[(&str, &[u64])] = &[
     ("notify-ceph", &[114]),
     ("redfish-boot", &[109]),
     ("scale", &[72]),
-    ("web", &[439]),
+    ("web", &[220, 219]),
     ("witnesses-failovers", &[106, 34, 21, 93, 12, 35, 36]),
     (
         "firewall-kernel",
