@@ -31,7 +31,7 @@ const UNITS: [(&str, &[Unit]); 6] = [
 ];
 
 /// Fields without their unit, and options of another name that set them.
-const ALIASES: [(&str, &str); 18] = [
+const ALIASES: [(&str, &str); 19] = [
     ("bandwidth", "migration-bandwidth"),
     ("ca_pem", "ca"),
     ("clone", "as"),
@@ -47,6 +47,7 @@ const ALIASES: [(&str, &str); 18] = [
     ("remove_labels", "no-label"),
     ("set_labels", "label"),
     ("smtp_server", "smtp"),
+    ("subject", "of"),
     ("time", "at"),
     ("times", "at"),
     ("vni", "vxlan"),
@@ -136,6 +137,12 @@ mod tests {
     #[test]
     fn refusal_names_the_typed_option_and_its_unit() {
         for (line, field, message, expected) in [
+            (
+                "events --of web",
+                "subject",
+                "subject must be KIND/NAME",
+                "--of must be KIND/NAME",
+            ),
             (
                 "vm set web1 --memory 8M",
                 "memory_target_mib",

@@ -1,6 +1,10 @@
 //! Filters lists for callers whose roles cover only some VMs. They see those VMs and the related objects.
 //!
-//! Records stay when their VM is deleted. A later VM of the same name gives no access to them.
+//! Records stay when their VM is deleted. A later VM of the same name gives no access to them. A renamed VM or volume
+//! keeps its events.
+
+use std::collections::BTreeMap;
+use std::sync::OnceLock;
 
 use drover_proto::v1::{Event, Migration, Role, SideEffectAudience, Snapshot, Vm, Volume};
 use drover_state::access::Permissions;
@@ -13,6 +17,8 @@ pub(crate) struct Visible<'a> {
     everything: bool,
     /// The caller's name, such as `user/ada`; empty if it is not known.
     user: &'a str,
+    /// The result of [`later_volume_names`], computed at the first event of a volume.
+    volume_names: OnceLock<BTreeMap<u64, Option<String>>>,
 }
 
 impl<'a> Visible<'a> {
@@ -22,6 +28,7 @@ impl<'a> Visible<'a> {
             permissions,
             everything: permissions.may(Role::Viewer, None),
             user: "",
+            volume_names: OnceLock::new(),
         }
     }
 
@@ -47,9 +54,13 @@ impl<'a> Visible<'a> {
         self.everything || self.has_owner(self.state.vm(name))
     }
 
-    /// Whether the VM with this name and UUID is visible. A later VM of the same name does not match.
+    /// Whether the VM with this name and UUID is visible, also after a rename. A later VM of the same name does not match.
     pub(crate) fn has_vm_with(&self, name: &str, uuid: &str) -> bool {
-        self.everything || self.has_owner(self.state.vm(name).filter(|vm| uuid_of(vm) == uuid))
+        if self.everything {
+            return true;
+        }
+        let named = self.state.vm(name).filter(|vm| uuid_of(vm) == uuid);
+        self.has_owner(named.or_else(|| self.state.vm_with_uuid(uuid)))
     }
 
     /// Whether the volume is attached to a visible VM, or is unattached and kept for the caller's team.
@@ -100,17 +111,69 @@ impl<'a> Visible<'a> {
                 .snapshot(id)
                 .is_some_and(|snapshot| self.has_snapshot(snapshot)),
             // Hide `volume.created`, which may name another team's VM.
-            Some(("volume", name)) if event.kind != "volume.created" => {
-                let volume = self.state.volume(name);
-                volume.is_some_and(|volume| volume.created_ms <= event.time_ms && self.has_volume(volume))
+            Some(("volume", _)) if event.kind != "volume.created" => {
+                let volume = self.volume_of_event(event);
+                volume.is_some_and(|volume| self.has_volume(volume))
             }
             _ => false,
         }
     }
 
+    /// Whether the event has this subject, or is about the VM or volume that has this name now.
+    pub(crate) fn is_about(&self, event: &Event, subject: &str) -> bool {
+        match subject.split_once('/') {
+            _ if event.subject == subject => true,
+            Some(("vm", name)) => {
+                let spec = self.state.vm_of_event(event).and_then(|vm| vm.spec.as_ref());
+                spec.is_some_and(|spec| spec.name == name)
+            }
+            Some(("volume", name)) => {
+                let volume = self.volume_of_event(event);
+                volume.is_some_and(|volume| volume.name == name)
+            }
+            _ => false,
+        }
+    }
+
+    /// The volume that is the event's subject; `None` if it was deleted, or the subject is not a volume.
+    fn volume_of_event(&self, event: &Event) -> Option<&'a Volume> {
+        let then = event.subject.strip_prefix("volume/")?;
+        let names = self.volume_names.get_or_init(|| later_volume_names(self.state));
+        let name = names.get(&event.seq).map_or(Some(then), Option::as_deref)?;
+        let volume = self.state.volume(name)?;
+        (volume.created_ms <= event.time_ms).then_some(volume)
+    }
+
     fn has_owner(&self, vm: Option<&Vm>) -> bool {
         vm.is_some_and(|vm| self.has_vm(vm))
     }
+}
+
+/// The present name of an event's volume, by the event's number, if a later rename involves the name in the event. `None`: the
+/// volume was deleted, and another one was renamed to its name.
+///
+/// Events have no ID of their volume, so this follows the events `volume.renamed`, from the newest to the oldest.
+fn later_volume_names(state: &State) -> BTreeMap<u64, Option<String>> {
+    let events: Vec<&Event> = state.events_after(0, usize::MAX).collect();
+    let mut present: BTreeMap<&str, Option<&str>> = BTreeMap::new();
+    let mut names = BTreeMap::new();
+    for event in events.into_iter().rev() {
+        let Some(name) = event.subject.strip_prefix("volume/") else {
+            continue;
+        };
+        // A rename adds an event for the old name and then one for the new name. Both end with "OLD to NEW".
+        if event.kind == "volume.renamed"
+            && let Some((_, new)) = event.message.rsplit_once(" to ")
+            && new != name
+        {
+            let last = present.insert(new, None).unwrap_or(Some(new));
+            present.insert(name, last);
+        }
+        if let Some(last) = present.get(name).copied() {
+            names.insert(event.seq, last.map(str::to_owned));
+        }
+    }
+    names
 }
 
 #[cfg(test)]

@@ -201,7 +201,10 @@ handlers! {
     CreateToken => prepare(|_, asked| secrets::ensure(&mut asked.secret)).call(tokens::create);
     RevokeToken => call(tokens::revoke);
     LogIn => prepare(|_, asked| secrets::ensure(&mut asked.secret)).slow(passwords::TIMEOUT).call(log_in::log_in);
-    ListAudit => read(|api, asked| Ok(api.consensus.read(|state| drover_state::access::list_audit(state, asked))));
+    ListAudit => read(|api, asked| {
+        drover_state::access::check_audit_filter(&asked.subject)?;
+        Ok(api.consensus.read(|state| drover_state::access::list_audit(state, asked)))
+    });
     CreateJoinToken => prepare(join_tokens::prepare).call(join_tokens::create);
     JoinCluster => call(join_tokens::join);
 

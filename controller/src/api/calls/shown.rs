@@ -60,7 +60,8 @@ pub(crate) fn events(
     };
     let visible = Visible::new(state, permissions);
     let events = state.events_after(request.after_seq, usize::MAX);
-    let events = events.filter(|event| request.subject.is_empty() || event.subject == request.subject);
+    let events =
+        events.filter(|event| request.subject.is_empty() || visible.is_about(event, &request.subject));
     let events = events.filter(|event| visible.has_event(event)).take(limit);
     let first = state.events_after(0, 1).next();
     ListEventsResponse {

@@ -2,6 +2,7 @@
 
 use drover_proto::v1::{ListEventsRequest, ListEventsResponse};
 use drover_proto::{ApiError, Code, rpc};
+use drover_state::access::check_subject_filter;
 use tokio::time::{Instant, timeout_at};
 
 use crate::api::calls::on_leader::Call;
@@ -34,6 +35,7 @@ async fn wait_for(
     request: ListEventsRequest,
     may_continue: impl Fn() -> Result<(), ApiError>,
 ) -> Result<ListEventsResponse, ApiError> {
+    check_subject_filter(&request.subject)?;
     let mut changed = api.consensus.changed();
     let until = Instant::now() + wait_of(request.wait_ms);
     loop {

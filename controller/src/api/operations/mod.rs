@@ -4,12 +4,13 @@ mod images;
 
 use std::time::Duration;
 
+use drover_proto::ApiError;
 use drover_proto::v1::{
     ListOperationsRequest, ListOperationsResponse, OperationRecord, RenewOperationRequest,
     WatchOperationRequest, WatchOperationResponse,
 };
-use drover_proto::{ApiError, Code};
-use drover_state::{Operation, State, Topic, operation_not_found, quoted};
+use drover_state::access::check_subject_filter;
+use drover_state::{Operation, State, Topic, operation_not_found};
 use tokio::time::{Instant, timeout_at};
 
 use crate::api::auth::access::Reader;
@@ -34,14 +35,7 @@ pub(crate) fn list(
     request: &ListOperationsRequest,
     reader: &Reader,
 ) -> Result<ListOperationsResponse, ApiError> {
-    let subject = &request.subject;
-    if !subject.is_empty() && !subject.contains('/') {
-        let message = format!(
-            "subject is {}, expected a kind and a name, such as \"vm/web\"",
-            quoted(subject)
-        );
-        return Err(ApiError::new(Code::InvalidArgument, message).field("subject"));
-    }
+    check_subject_filter(&request.subject)?;
     let operations = api.consensus.read(|state| {
         let all = state.operations(request.active).into_iter();
         all.filter(|operation| request.subject.is_empty() || operation.subjects().contains(&request.subject))

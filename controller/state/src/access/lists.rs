@@ -1,9 +1,19 @@
-//! Users, tokens and audit records for responses, without secrets.
+//! Users, tokens and audit records for responses, without secrets, and the subjects by which lists are filtered.
 
+use drover_proto::ApiError;
 use drover_proto::v1::{AuditRecord, JoinToken, ListAuditRequest, ListAuditResponse, Token, User};
 
+use crate::audit::concerns;
+use crate::fields::{invalid, quoted};
 use crate::limits::AUDIT_PAGE_MAX;
 use crate::state::State;
+
+/// The kinds in the subjects of events, operations and audit records. The last include those of silences and revocations.
+const KINDS: &str = "backup-policy, backup-store, backups, bmc, ceph, cluster, controller, firewall, host, image, key, \
+    maintenance, migration, monitor, network, notify, operation, osd, pool, publication, quota, rack, revocation, room, \
+    silence, snapshot, store, token, trash, user, vm, volume, zone";
+/// The subjects of audit records that have no name, because the cluster has only one such object.
+const SINGLE_SUBJECTS: &str = "ca, cluster, maintenance, policy, settings, shutdown, witnesses";
 
 impl State {
     /// One user, with the hash of its password.
@@ -63,6 +73,37 @@ pub fn list_tokens(state: &State, user: &str) -> Vec<Token> {
     tokens
 }
 
+/// Refuses a filter that is neither empty nor `KIND/NAME`. The object need not exist, because its records outlast it.
+pub fn check_subject_filter(subject: &str) -> Result<(), ApiError> {
+    check_subject(subject, "")
+}
+
+/// `alternatives` ends the message of a refusal.
+fn check_subject(subject: &str, alternatives: &str) -> Result<(), ApiError> {
+    let is_object = subject
+        .split_once('/')
+        .is_some_and(|(kind, name)| !name.is_empty() && KINDS.split(", ").any(|known| known == kind));
+    if subject.is_empty() || is_object {
+        return Ok(());
+    }
+    let message = format!(
+        "subject must be KIND/NAME, such as vm/web, got {}; the kinds are {KINDS}{alternatives}",
+        quoted(subject)
+    );
+    Err(invalid("subject", message))
+}
+
+/// Like [`check_subject_filter`], but also accepts the subjects without a name that the audit log has, such as `policy`.
+pub fn check_audit_filter(subject: &str) -> Result<(), ApiError> {
+    if SINGLE_SUBJECTS.split(", ").any(|known| known == subject) {
+        return Ok(());
+    }
+    check_subject(
+        subject,
+        &format!("; the subjects without a name are {SINGLE_SUBJECTS}"),
+    )
+}
+
 /// One page of the audit records that match the request.
 pub fn list_audit(state: &State, asked: &ListAuditRequest) -> ListAuditResponse {
     let audit = &state.audit;
@@ -72,7 +113,7 @@ pub fn list_audit(state: &State, asked: &ListAuditRequest) -> ListAuditResponse 
     };
     let is_asked = |record: &&AuditRecord| {
         (asked.caller.is_empty() || record.caller == asked.caller)
-            && (asked.subject.is_empty() || record.subject == asked.subject)
+            && (asked.subject.is_empty() || concerns(record, &asked.subject))
     };
     let records = if let Some(after_seq) = asked.after_seq {
         let after = audit.after(after_seq).filter(is_asked);
@@ -97,6 +138,21 @@ pub fn list_audit(state: &State, asked: &ListAuditRequest) -> ListAuditResponse 
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn subject_filter_needs_a_known_kind_and_a_name() {
+        for subject in ["", "vm/web", "maintenance/1", "silence/vm/web"] {
+            assert!(check_subject_filter(subject).is_ok() && check_audit_filter(subject).is_ok());
+        }
+        for subject in ["web", "vm", "vm/", "/web", "vms/web"] {
+            for result in [check_subject_filter(subject), check_audit_filter(subject)] {
+                let fault = result.unwrap_err();
+                assert_eq!(fault.field, "subject");
+                assert!(fault.message.contains(&format!("vm/web, got {subject:?}")));
+            }
+        }
+        assert!(check_audit_filter("policy").is_ok() && check_subject_filter("policy").is_err());
+    }
 
     #[test]
     fn audit_records_are_listed_in_both_directions_and_by_caller_and_subject() {

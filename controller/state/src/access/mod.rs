@@ -27,8 +27,8 @@ mod tokens;
 pub(crate) use backups::{attachment_scope, backups_of, mapped, restore_scope, saved_cd_scope};
 pub use images::list_images;
 pub use lists::{
-    join_token_without_secrets, list_audit, list_tokens, list_users, token_without_secrets,
-    user_without_secrets,
+    check_audit_filter, check_subject_filter, join_token_without_secrets, list_audit, list_tokens,
+    list_users, token_without_secrets, user_without_secrets,
 };
 pub use permissions::{Permissions, check_roles, still_granted, without_implied};
 pub use principal::{Principal, permissions_of};

@@ -1,9 +1,10 @@
 //! The old and new values in an audit record.
 //!
 //! They come from a comparison of the states before and after a command, so no command has code for them. `fields` lists
-//! what is shown of each object, and `values` compares it.
+//! what is shown of each object, and `values` compares it. `filter` finds the records of one object.
 
 mod fields;
+mod filter;
 mod values;
 
 use std::collections::BTreeMap;
@@ -12,6 +13,7 @@ use drover_proto::v1::command::Kind;
 use drover_proto::v1::{CephDaemon, ChangeList, Host, Revocation, Vm};
 use prost::Message;
 
+pub(crate) use self::filter::concerns;
 use self::values::{Audited, differences};
 use crate::levels::AUDIT_VALUES;
 use crate::limits::AUDIT_CHANGES_BYTES_MAX;

@@ -98,9 +98,10 @@ impl State {
         self.owner(&migration.vm, &migration.vm_uuid, migration.created_ms)
     }
 
-    /// The VM that is the event's subject; `None` if it was deleted, or the subject is not a VM.
+    /// The VM that is the event's subject, also after a rename; `None` if it was deleted, or the subject is not a VM.
     pub fn vm_of_event(&self, event: &Event) -> Option<&Vm> {
         self.owner(event.subject.strip_prefix("vm/")?, &event.vm_uuid, event.time_ms)
+            .or_else(|| self.vm_with_uuid(&event.vm_uuid))
     }
 
     fn owner(&self, name: &str, uuid: &str, made_ms: u64) -> Option<&Vm> {

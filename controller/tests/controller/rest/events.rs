@@ -147,6 +147,10 @@ async fn events_and_audit_records_are_listed_by_subject() {
         [&records[0]["unchanged"], &records[1]["unchanged"]],
         [true, false]
     );
+    for path in ["/events?subject=web", "/audit?subject=vms/web"] {
+        let (code, field) = admin.get(path).await.refusal(400);
+        assert_eq!([code, field], ["invalid_argument", "subject"]);
+    }
     let viewer = Http::with_role(&cluster, 0, Role::Viewer).await;
     viewer.get("/events").await.done();
     assert_eq!(viewer.get("/audit").await.refusal(403).0, "denied");

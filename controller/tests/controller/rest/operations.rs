@@ -86,11 +86,7 @@ async fn a_clone_is_listed_and_can_be_cancelled() {
     let refusal = program.get("/operations?subject=web").await.refusal(400);
     assert_eq!(refusal.0, "invalid_argument");
     let refusal = program.get("/operations?subject=a%22b").await;
-    assert!(
-        refusal.text.contains(r#"subject is \"a\\\"b\""#),
-        "{}",
-        refusal.text
-    );
+    assert!(refusal.text.contains(r#"got \"a\\\"b\""#), "{}", refusal.text);
     work_until(&mut host, &program, &path_of(&second), "succeeded").await;
     work_until(&mut host, &program, "/vms/web2", "running").await;
 }

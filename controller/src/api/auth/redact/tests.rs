@@ -429,6 +429,78 @@ fn other_teams_vm_name_stays_redacted_after_the_name_is_reused() {
     assert_eq!(shown(&state, &later), later.message);
 }
 
+/// A cluster with the team's stopped VM `web`, which has the volume `shared1`, and another team's `db` with `shared2`.
+fn stopped_vms_of_two_teams() -> State {
+    let mut state = cluster_at(FEATURE_LEVEL);
+    for (name, team, volume) in [("web", "own", VOLUMES[0]), ("db", SECRET, VOLUMES[1])] {
+        let spec = Some(VmSpec {
+            labels: vec![format!("team={team}")],
+            disks: vec![disk(volume, false)],
+            ..vm_spec(name, 64)
+        });
+        propose(&mut state, Kind::CreateVm(v1::CreateVm { spec, start: false })).unwrap();
+    }
+    state
+}
+
+/// The subjects of the events of one kind that the team gets when it asks for `subject`.
+fn listed_subjects(state: &State, kind: &str, subject: &str) -> Vec<String> {
+    let request = v1::ListEventsRequest {
+        subject: subject.into(),
+        ..v1::ListEventsRequest::default()
+    };
+    let events = crate::api::calls::shown::events(state, &request, &team()).events;
+    let of_kind = events.into_iter().filter(|event| event.kind == kind);
+    of_kind.map(|event| event.subject).collect()
+}
+
+#[test]
+fn renamed_vm_keeps_its_events_and_gets_none_of_a_namesake() {
+    let mut state = stopped_vms_of_two_teams();
+    for (name, new_name) in [("web", "spare"), ("db", "web"), ("spare", "db")] {
+        let rename = v1::RenameVmRequest {
+            name: name.into(),
+            new_name: new_name.into(),
+            ..v1::RenameVmRequest::default()
+        };
+        propose(&mut state, Kind::RenameVm(rename)).unwrap();
+    }
+    for subject in ["", "vm/db"] {
+        assert_eq!(listed_subjects(&state, "vm.created", subject), ["vm/web"]);
+        assert_eq!(
+            listed_subjects(&state, "vm.renamed", subject),
+            ["vm/web", "vm/spare", "vm/spare", "vm/db"]
+        );
+    }
+    assert_eq!(listed_subjects(&state, "vm.renamed", "vm/web"), ["vm/web"]);
+    let uuid = drover_state::uuid_of(state.vm("db").unwrap());
+    assert!(Visible::new(&state, &team()).has_vm_with("web", uuid));
+}
+
+#[test]
+fn renamed_volume_keeps_its_events_and_gets_none_of_a_namesake() {
+    let mut state = stopped_vms_of_two_teams();
+    for (name, new_name) in [
+        ("shared2", "data"),
+        ("data", "other"),
+        ("shared1", "spare"),
+        ("spare", "data"),
+    ] {
+        let rename = v1::RenameVolumeRequest {
+            name: name.into(),
+            new_name: new_name.into(),
+            ..v1::RenameVolumeRequest::default()
+        };
+        propose(&mut state, Kind::RenameVolume(rename)).unwrap();
+    }
+    for subject in ["", "volume/data"] {
+        assert_eq!(
+            listed_subjects(&state, "volume.renamed", subject),
+            ["volume/shared1", "volume/spare", "volume/spare", "volume/data"]
+        );
+    }
+}
+
 #[test]
 fn cordon_reason_text_does_not_affect_the_reported_cause() {
     let mut state = cluster_at(FEATURE_LEVEL);
