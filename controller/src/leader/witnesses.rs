@@ -1,6 +1,6 @@
 //! The leader's data on keepers and witnesses: the latest keeper reports, its own probes, and the current survey.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
 use drover_proto::v1::{Host, HostState, KeeperReport, WitnessRef, WitnessSurvey};
@@ -27,6 +27,8 @@ struct Table {
     obstacle: Option<String>,
     /// When another boot of each host was last refused.
     reboots: BTreeMap<String, Instant>,
+    /// The hosts whose latest heartbeat had no keeper report.
+    without_keeper: BTreeSet<String>,
 }
 
 /// The latest reports and probes.
@@ -65,9 +67,13 @@ impl Witnesses {
     pub fn note_report(&self, host: &str, report: Option<KeeperReport>, now: Instant) {
         let mut table = self.0.lock();
         table.reboots.remove(host);
+        let earlier = table.observed.reports.remove(host);
+        let Some(mut report) = report else {
+            table.without_keeper.insert(host.to_owned());
+            return;
+        };
+        table.without_keeper.remove(host);
         let reports = &mut table.observed.reports;
-        let earlier = reports.remove(host);
-        let Some(mut report) = report else { return };
         let addrs = report
             .unreached_addrs
             .iter()
@@ -96,6 +102,11 @@ impl Witnesses {
         self.0.lock().observed.report(host).cloned()
     }
 
+    /// Whether the host's latest heartbeat had no report. False until this leader has one of its heartbeats.
+    pub(crate) fn lacks_keeper(&self, host: &str) -> bool {
+        self.0.lock().without_keeper.contains(host)
+    }
+
     /// Summarizes the state of the witnesses. The summary is complete only on the leader.
     pub fn summary(&self, state: &State) -> WitnessSummary {
         let observed = self.observations(state);
@@ -119,6 +130,7 @@ impl Witnesses {
             .reports
             .retain(|host, _| state.host(host).is_some());
         table.reboots.retain(|host, _| state.host(host).is_some());
+        table.without_keeper.retain(|host| state.host(host).is_some());
         table.observed.clone()
     }
 

@@ -7,6 +7,7 @@ use drover_views::lost_link_name;
 
 use super::finding::{Finding, Origin, Sources, host_subject, listed, reference};
 use super::kinds::{self, ProblemKind};
+use super::successions::Starts;
 use crate::consensus::log_time::SKEW_MS_MAX;
 use crate::releases::too_old;
 
@@ -82,6 +83,17 @@ pub(super) fn scan(state: &State) -> Vec<Finding> {
         }
     }
     found
+}
+
+/// Tells a new leader when `no_failover_host` began, unless the record of the targets has that time.
+pub(super) fn add_start_from_events(state: &State, scanned: &[Finding], starts: &mut Starts) {
+    let kind = kinds::NO_FAILOVER_HOST.name;
+    if scanned.iter().any(|finding| finding.kind.name == kind)
+        && state.announced(kind, CLUSTER).is_none()
+        && let Some(since_ms) = drover_state::without_failover_since(state)
+    {
+        starts.insert((kind, CLUSTER.to_owned()), (since_ms, false));
+    }
 }
 
 /// A paused run, with the output that explains its first failure.

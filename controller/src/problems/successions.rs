@@ -2,6 +2,9 @@
 //! a VM that waits for a host is not on a lost one. The earlier problem is then *superseded*. It leaves the list, but its end is
 //! not reported while a successor is listed, and the successor is at least as severe. The problems of a renamed VM are
 //! superseded by those under its new name.
+//!
+//! Kinds that supersede each other are forms of one harm, and share its start time. Any other successor is a new or a greater
+//! harm: a controller whose certificate has been old for a month has not been unreachable for a month.
 
 use std::cell::LazyCell;
 use std::collections::{BTreeMap, BTreeSet};
@@ -69,6 +72,9 @@ pub(super) const SUCCESSIONS: &[(&[ProblemKind], &[ProblemKind])] = &[
 /// The listed and the superseded problems that can have a successor.
 pub(super) type Open = BTreeMap<Key, Harm>;
 
+/// The start time of each problem in Unix milliseconds, and whether it is planned.
+pub(super) type Starts = BTreeMap<Key, (u64, bool)>;
+
 /// What the successors of a problem inherit.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Harm {
@@ -110,6 +116,20 @@ fn is_successor(name: &str) -> bool {
     SUCCESSIONS.iter().any(|(_, later)| has_kind(later, name))
 }
 
+/// The start of `earlier`, if `heir` is new and continues the same harm.
+fn inherited_start(state: &State, starts: &Starts, earlier: &Key, heir: &Key) -> Option<(u64, bool)> {
+    // `host_down` keeps its own start time, by which the notifier recognises an outage.
+    if starts.contains_key(heir) || earlier == heir || heir.0 == kinds::HOST_DOWN.name {
+        return None;
+    }
+    if earlier.0 != heir.0 && successors(heir).iter().all(|later| later.0 != earlier.0) {
+        return None;
+    }
+    let announced = || Some((state.problem_since(earlier.0, &earlier.1)?, false));
+    let start = starts.get(earlier).copied().or_else(announced);
+    start.filter(|(since_ms, _)| *since_ms > 0)
+}
+
 /// Adds the problems whose end the targets have not got. Only a new leader needs them, because some have ended already.
 pub(super) fn add_announced(state: &State, open: &mut Open) {
     let renames = LazyCell::new(|| last_renames(state));
@@ -141,34 +161,44 @@ fn last_renames(state: &State) -> BTreeMap<&str, &Event> {
 
 /// Adds the critical problems of the VMs that have neither worked nor been stopped since. Only the events tell a new leader
 /// about those that no target has got.
-pub(super) fn add_from_events(state: &State, open: &mut Open) {
-    let mut unresolved = BTreeMap::new();
+pub(super) fn add_from_events(state: &State, open: &mut Open, starts: &mut Starts) {
+    let mut unresolved: BTreeMap<&str, (&'static str, &Event, u64)> = BTreeMap::new();
     for event in state.events_after(0, usize::MAX) {
         let vm = match event.vm_uuid.as_str() {
             "" => event.subject.as_str(),
             uuid => uuid,
         };
+        let since_ms = unresolved
+            .get(vm)
+            .map_or(event.time_ms, |(_, _, since_ms)| *since_ms);
         match event.kind.as_str() {
-            "vm.unknown" => unresolved.insert(vm, (kinds::VM_UNKNOWN.name, event)),
-            "vm.unresponsive" => unresolved.insert(vm, (kinds::VM_UNRESPONSIVE.name, event)),
+            "vm.unknown" => unresolved.insert(vm, (kinds::VM_UNKNOWN.name, event, since_ms)),
+            "vm.unresponsive" => unresolved.insert(vm, (kinds::VM_UNRESPONSIVE.name, event, since_ms)),
             "vm.running" | "vm.resumed" | "vm.responsive" | "vm.adopted" | "vm.stop" | "vm.stopped"
             | "vm.start_cancelled" | "vm.deleted" => unresolved.remove(vm),
             _ => None,
         };
     }
-    for (kind, event) in unresolved.into_values() {
+    for (kind, event, since_ms) in unresolved.into_values() {
         if vm_with_uuid(state, &event.vm_uuid).is_some() || state.vm_of_event(event).is_some() {
             let harm = Harm {
                 is_critical: true,
                 vm_uuid: event.vm_uuid.clone(),
             };
             open.insert((kind, event.subject.clone()), harm);
+            starts.insert((kind, event.subject.clone()), (since_ms, false));
         }
     }
 }
 
-/// Continues the problems that were `open` in the previous pass. Raises and adds findings, and returns what is open now.
-pub(super) fn follow(state: &State, open: Open, found: &mut BTreeMap<Key, Finding>) -> Open {
+/// Continues the problems that were `open` in the previous pass. Raises and adds findings, adds the `starts` that they
+/// inherit, and returns what is open now.
+pub(super) fn follow(
+    state: &State,
+    open: Open,
+    starts: &mut Starts,
+    found: &mut BTreeMap<Key, Finding>,
+) -> Open {
     for ((name, subject), harm) in open.iter().filter(|((name, _), _)| has_kind(VM_DOWN, name)) {
         let key = (*name, harm.present_subject(state, subject));
         if !successors(&key).iter().any(|later| found.contains_key(later))
@@ -177,7 +207,7 @@ pub(super) fn follow(state: &State, open: Open, found: &mut BTreeMap<Key, Findin
             found.insert((finding.kind.name, key.1), finding);
         }
     }
-    let mut still_open = Open::new();
+    let (mut still_open, mut inherited) = (Open::new(), Starts::new());
     for (key, harm) in open {
         // The findings of the scan keep a VM's former name for a while.
         for subject in BTreeSet::from([key.1.clone(), harm.present_subject(state, &key.1)]) {
@@ -197,10 +227,15 @@ pub(super) fn follow(state: &State, open: Open, found: &mut BTreeMap<Key, Findin
                 if harm.is_critical {
                     finding.severity = Severity::Critical;
                 }
+                if let Some(start) = inherited_start(state, starts, &key, &heir) {
+                    let earliest = inherited.entry(heir).or_insert(start);
+                    *earliest = start.min(*earliest);
+                }
                 still_open.insert(key.clone(), harm.clone());
             }
         }
     }
+    starts.extend(inherited);
     for (key, finding) in found.iter() {
         if finding.vm_uuid.is_some() || is_successor(key.0) || !successors(key).is_empty() {
             let harm = Harm {

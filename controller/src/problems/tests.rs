@@ -201,6 +201,35 @@ fn a_dead_host_explains_its_vms_controller_and_disks() {
 }
 
 #[test]
+fn a_vm_that_was_shutting_down_is_not_missed_with_its_host() {
+    let mut leader = Leader::new();
+    leader.start("web", "host1");
+    leader.report_running("web", "host1", 1);
+    leader.apply(Kind::ShutdownVm(v1::ShutdownVm {
+        name: "web".into(),
+        force_after_ms: 0,
+    }));
+    leader.lose("host1");
+    assert_eq!(leader.state.lost_vms().count(), 1);
+    assert_eq!(leader.unplanned(), ["host_down host/host1"]);
+}
+
+#[test]
+fn a_vm_without_a_failover_host_keeps_its_start_time_after_an_election() {
+    let mut leader = Leader::new();
+    let spec = Some(VmSpec {
+        restart: RestartPolicy::OnFailure.into(),
+        host: "host1".into(),
+        ..vm_spec("web", 64)
+    });
+    leader.apply(Kind::CreateVm(CreateVm { spec, start: true }));
+    let since_ms = leader.problem("no_failover_host", "cluster").since_ms;
+    leader.sources.now_ms += 60_000;
+    leader.tracker = Tracker::default();
+    assert_eq!(leader.problem("no_failover_host", "cluster").since_ms, since_ms);
+}
+
+#[test]
 fn a_paused_maintenance_run_shows_its_output_and_remedy() {
     let mut leader = Leader::new();
     leader.apply(Kind::StartMaintenance(v1::StartMaintenance::default()));

@@ -20,7 +20,7 @@ use super::finding::{Finding, Key, Origin, Sources};
 use super::kinds::{self, KINDS, ProblemKind};
 use super::list::{ProblemList, VmProblem};
 use super::silences::Silences;
-use super::successions::{self, Open};
+use super::successions::{self, Open, Starts};
 use super::{backups, ceph, cluster, hosts, late_runs, pools, vms};
 
 /// Maximum number of listed problems of one kind. It lets every host be listed.
@@ -74,8 +74,7 @@ struct Pass {
     made: Instant,
     made_ms: u64,
     pause: Duration,
-    /// The start time of each problem, and whether it is planned.
-    seen: BTreeMap<Key, (u64, bool)>,
+    seen: Starts,
     open: Open,
     list: Arc<ProblemList>,
 }
@@ -127,7 +126,7 @@ impl Tracker {
     pub(crate) fn pass(&mut self, state: &State, sources: &Sources, now: Instant) -> Arc<ProblemList> {
         let previous = (self.last_pass.take()).filter(|pass| now < pass.made + PASS_AGE_MAX);
         let has_memory = previous.is_some();
-        let (previous_ms, seen, mut open) = previous
+        let (previous_ms, mut seen, mut open) = previous
             .map(|pass| (pass.made_ms, pass.seen, pass.open))
             .unwrap_or_default();
         self.scan
@@ -163,7 +162,8 @@ impl Tracker {
         }
 
         if !has_memory {
-            successions::add_from_events(state, &mut open);
+            successions::add_from_events(state, &mut open, &mut seen);
+            cluster::add_start_from_events(state, &scan.findings, &mut seen);
         }
         if is_warming_up || !has_memory {
             successions::add_announced(state, &mut open);
@@ -178,7 +178,7 @@ impl Tracker {
             open.entry(key).or_default();
         }
         let mut found = merged(found);
-        let open = successions::follow(state, open, &mut found);
+        let open = successions::follow(state, open, &mut seen, &mut found);
         let (mut problems, mut now_seen) = (Vec::new(), BTreeMap::new());
         for (key, finding) in found {
             let problem = settled(state, &causes, &finding, seen.get(&key).copied(), sources.now_ms);

@@ -13,7 +13,8 @@ use crate::status::vms::{DISK_TROUBLE, UNRESPONSIVE, is_unresponsive, troubled_d
 /// The problems that the state's indexes lead to. `previous_ms` is the time of the previous search, or 0.
 pub(super) fn find(state: &State, previous_ms: u64, now_ms: u64) -> Vec<Finding> {
     let mut found = Vec::new();
-    for vm in state.lost_vms() {
+    // A VM that was shutting down is not missed. Its host has a problem of its own.
+    for vm in state.lost_vms().filter(|vm| vm.desired_running) {
         let finding = Finding::of_vm(&kinds::VM_UNKNOWN, vm, "is on a lost host").since(vm.changed_ms);
         found.push(finding.reason(vm.reason.as_ref()).on_host(host_of(vm)));
     }

@@ -78,7 +78,7 @@ pub use requests::subjects::action_and_subject;
 pub use requests::validate::export;
 pub use scheduling::affinity::{broken_rule_texts, broken_rules, group_members, rules_of_clone};
 pub use scheduling::drain_waits::shown_drain;
-pub use scheduling::failover::{failover_obstacle, vms_without_failover};
+pub use scheduling::failover::{failover_obstacle, vms_without_failover, without_failover_since};
 pub use scheduling::headroom::headroom;
 pub use scheduling::staying_down::vms_staying_down;
 pub use scheduling::vm_moves::preview_vm_move;

@@ -38,7 +38,9 @@ async fn enforced_failover_capacity_blocks_starts_resizes_and_drains() {
     }
     let sized = |name: &str, memory_mib, start| {
         let mut request = create(name);
-        request.spec.as_mut().unwrap().memory_mib = memory_mib;
+        let spec = request.spec.as_mut().unwrap();
+        spec.memory_mib = memory_mib;
+        spec.set_restart(v1::RestartPolicy::OnFailure);
         v1::CreateVmRequest { start, ..request }
     };
     admin.create_vm(sized("a", 600, true)).await.unwrap();

@@ -419,6 +419,11 @@ fn admission_control_skips_the_probe() {
     let Some(cluster) = patient_cluster() else { return };
     // This VM cannot survive the loss of all hosts, so the policy admits no other.
     boot(&cluster, 1, IDLE);
+    let restart = drover_proto::v1::RestartPolicy::OnFailure;
+    cluster
+        .client
+        .set_restart(VM, restart)
+        .expect("the policy is set");
     let policy = "cluster set failures-to-tolerate 3 --enforce";
     output(cluster.ctl().args(policy.split(' ')));
     let ended = Ended::of(start(&cluster));

@@ -109,7 +109,7 @@ impl Facts<'_> {
             "vm_waits" => vm.is_some_and(|vm| vm.desired_running && !self.runs(vm)),
             "vm_failed" => vm.is_some_and(|vm| self.has_failed(vm)),
             "no_failover_host" => state.vms().any(|vm| self.may_lack_failover_host(vm)),
-            "no_spare_capacity" => !self.has_ample_capacity(),
+            "no_spare_capacity" => self.may_restart_a_vm_elsewhere() && !self.has_ample_capacity(),
 
             "failover_at_risk" => self.has_hosts_as_witnesses() || self.controllers_share_a_label(),
             "failover_impossible" | "witness_missing" | "witness_removed" | "witnesses_unreached" => {
@@ -174,6 +174,12 @@ impl Facts<'_> {
         vm.desired_running
             && spec_of(vm).restart().restarts()
             && (is_bound || !occupies(vm) || !spec_of(vm).host.is_empty() || !self.members().any(takes_it))
+    }
+
+    /// A VM with the restart policy `never` leaves a lost host by itself only through a BMC.
+    fn may_restart_a_vm_elsewhere(&self) -> bool {
+        let has_bmc = self.state.hosts().any(|host| host.bmc.is_some());
+        (self.state.vms()).any(|vm| occupies(vm) && (has_bmc || spec_of(vm).restart().restarts()))
     }
 
     /// Whether a host remains after the failures to tolerate, and each host could take all VMs.

@@ -195,7 +195,7 @@ mod tests {
     use std::cell::{Cell, RefCell};
 
     use drover_proto::v1::command::Kind;
-    use drover_proto::v1::{CreateVm, Policy, SetPolicyRequest};
+    use drover_proto::v1::{CreateVm, Policy, RestartPolicy, SetPolicyRequest};
     use futures_util::future::join_all;
 
     use super::*;
@@ -221,7 +221,8 @@ mod tests {
             state.borrow().clone()
         };
         let create = async |number| {
-            let spec = vm_spec(&format!("vm{number}"), memory_mib);
+            let mut spec = vm_spec(&format!("vm{number}"), memory_mib);
+            spec.set_restart(RestartPolicy::OnFailure);
             if let Ok(_turn) = admission
                 .admit("user/ada", Demand::Create(spec.clone()), read)
                 .await

@@ -54,7 +54,8 @@ impl Gap {
             return None;
         }
         let Some(report) = memory.witnesses.report(name_of(host)) else {
-            return Some(Self::NoKeeper);
+            // A new leader may have heard the host, and not have its report yet.
+            return (memory.witnesses.lacks_keeper(name_of(host))).then_some(Self::NoKeeper);
         };
         let Some(terms) = host
             .terms

@@ -205,6 +205,16 @@ fn missing_keeper_causes_a_warning_if_witnesses_are_supported() {
 }
 
 #[test]
+fn new_leader_misses_no_keeper_before_the_hosts_report() {
+    let leader = Leader::of(cluster_with_witnesses());
+    leader.hear(Some(&[]));
+    leader.memory.witnesses.clear();
+    assert!(leader.warnings().is_empty());
+    leader.hear(None);
+    assert_eq!(leader.warnings(), ["keeper_missing: host1"]);
+}
+
+#[test]
 fn keeper_that_cannot_reach_most_witnesses_causes_a_warning() {
     let leader = Leader::of(cluster_with_witnesses());
     leader.hear(Some(&[2]));

@@ -38,6 +38,7 @@ impl Leader {
                 subject: subject.into(),
                 critical: true,
                 count: 1,
+                since_ms: 1,
                 ..v1::NoticeItem::default()
             }],
             ..v1::RecordNotice::default()
@@ -86,6 +87,21 @@ fn a_lost_vm_stays_critical_until_it_runs() {
 }
 
 #[test]
+fn a_lost_vm_keeps_its_start_time_while_it_waits() {
+    for changes_leader in [false, true] {
+        let mut leader = with_released_vm(false);
+        let lost_ms = leader.sources.now_ms - 1_000;
+        if changes_leader {
+            leader.tracker = Tracker::default();
+        }
+        for _ in 0..2 {
+            assert_eq!(leader.problem("vm_waits", "vm/web").since_ms, lost_ms);
+            leader.sources.now_ms += 1_000;
+        }
+    }
+}
+
+#[test]
 fn stopping_a_lost_vm_ends_its_problems() {
     let mut leader = with_released_vm(false);
     assert!(!leader.has_ended("vm_unknown", "vm/web"));
@@ -106,6 +122,8 @@ fn an_unreachable_host_that_goes_down_has_not_recovered() {
     leader.announce_and_change_leader("host_unreachable", "host/host1");
     leader.lose("host1");
     assert!(!leader.has_ended("host_unreachable", "host/host1"));
+    let down = leader.problem("host_down", "host/host1");
+    assert_eq!(down.since_ms, leader.state.host("host1").unwrap().changed_ms);
     leader.apply(Kind::HostUp(v1::HostUp {
         host: "host1".into(),
         ..v1::HostUp::default()
@@ -125,10 +143,12 @@ fn a_controller_that_exits_on_a_full_disk_stays_critical() {
         ..Controller::default()
     });
     leader.warm_up();
+    leader.sources.now_ms += 5_000;
     leader.sources.controllers.clear();
     leader.lose_controller("c2", "c2");
     let unreachable = leader.problem("controller_unreachable", "controller/c2");
     assert_eq!(unreachable.severity(), Severity::Critical);
+    assert_eq!(unreachable.since_ms, leader.sources.now_ms, "it is a new harm");
     assert!(!leader.has_ended("controller_disk_nearly_full", "controller/c2"));
     leader.sources.controllers.clear();
     assert!(leader.has_ended("controller_disk_nearly_full", "controller/c2"));

@@ -6,7 +6,9 @@
 use std::cmp::Reverse;
 
 use drover_proto::text::Text;
-use drover_proto::v1::{Host, HostState, Obstacle, Placement, Policy, Reason, Vm, VmSpec, VmState};
+use drover_proto::v1::{
+    BmcIdentity, Host, HostState, Obstacle, Placement, Policy, Reason, Vm, VmSpec, VmState,
+};
 use drover_proto::{ApiError, Code, text};
 
 use crate::fields::invalid;
@@ -37,11 +39,17 @@ fn is_open(host: &Host) -> bool {
     host.is_reachable() && host.cordon.is_none()
 }
 
+/// Whether a BMC would confirm that the host is off, after which even its VMs without a lease start elsewhere.
+pub(super) fn has_working_bmc(state: &State, host: &str) -> bool {
+    let bmc = state.host(host).and_then(|host| host.bmc.as_ref());
+    bmc.is_some_and(|bmc| bmc.identity() != BmcIdentity::Mismatch && bmc.problem.is_none())
+}
+
 fn capacity_mib(host: &Host) -> u64 {
     host.guest_capacity().memory_mib
 }
 
-/// Which hosts a simulation loses first.
+/// Which hosts a simulation loses first. The memory of VMs that would stay with their host counts for neither order.
 #[derive(Clone, Copy)]
 enum Loss {
     /// Hosts with the most used memory first.
@@ -50,20 +58,39 @@ enum Loss {
     Largest,
 }
 
+/// The VMs on a host that would start elsewhere after its loss, and those that would stay with it.
+fn leaving_and_staying<'a>(state: &'a State, host: &'a str) -> (Vec<&'a Vm>, Vec<&'a Vm>) {
+    let has_bmc = has_working_bmc(state, host);
+    state.vms_on(host).filter(|vm| occupies(vm)).partition(|vm| {
+        let spec = spec_of(vm);
+        (has_bmc || spec.restart().restarts()) && !has_local_disks(state, spec)
+    })
+}
+
 fn next_lost_host(state: &State, loss: Loss) -> Option<String> {
-    let rank = |(host, usage): &(&Host, Usage)| {
-        let used = usage.memory_mib;
+    let rank = |(host, usage): &(&Host, Usage), staying_mib: u64| {
+        let used = usage.memory_mib.saturating_sub(staying_mib);
+        let capacity = capacity_mib(host).saturating_sub(staying_mib);
         match loss {
-            Loss::Fullest => (used, capacity_mib(host)),
-            Loss::Largest => (capacity_mib(host), used),
+            Loss::Fullest => (used, capacity),
+            Loss::Largest => (capacity, used),
         }
     };
-    let (lost, _) = state
-        .hosts_with_usage()
-        .into_iter()
-        .filter(|(host, _)| is_open(host))
-        .max_by_key(rank)?;
-    Some(host_name(lost).to_owned())
+    let mut hosts = state.hosts_with_usage();
+    hosts.retain(|(host, _)| is_open(host));
+    hosts.sort_by_key(|host| rank(host, 0));
+    let mut worst: Option<((u64, u64), &str)> = None;
+    for host in hosts.iter().rev() {
+        // Staying VMs only lower a rank, so the VMs of the remaining hosts need not be read.
+        if worst.is_some_and(|(highest, _)| highest >= rank(host, 0)) {
+            break;
+        }
+        let name = host_name(host.0);
+        let (_, staying) = leaving_and_staying(state, name);
+        let staying_mib = staying.iter().map(|vm| spec_of(vm).memory_mib).sum();
+        worst = worst.max(Some((rank(host, staying_mib), name)));
+    }
+    worst.map(|(_, name)| name.to_owned())
 }
 
 /// Whether another host could run the VM if it had enough capacity. A VM that is pinned to a lost host, or kept apart
@@ -125,10 +152,11 @@ impl Shortage {
 pub(crate) fn shortage(state: &State) -> Option<Shortage> {
     let mut sizes = state.hosts().filter(|host| is_open(host)).map(capacity_mib);
     let first = sizes.next();
-    // Skip the second simulation if all hosts have the same capacity, because the result would be the same.
     let sizes_differ = sizes.any(|size| Some(size) != first);
     let missing = missing_after(state, Loss::Fullest);
-    if missing.is_none() && sizes_differ {
+    // Skip the second simulation if it would lose the same hosts.
+    let begins_elsewhere = || next_lost_host(state, Loss::Largest) != next_lost_host(state, Loss::Fullest);
+    if missing.is_none() && (sizes_differ || begins_elsewhere()) {
         return missing_after(state, Loss::Largest);
     }
     missing
@@ -145,9 +173,8 @@ fn missing_after(state: &State, loss: Loss) -> Option<Shortage> {
         if let Some(host) = later.hosts.get_mut(&largest) {
             host.set_state(HostState::Down);
         }
-        // Place the VMs in the same order as a failover. Local volumes cannot leave a lost host, so their VMs need no capacity.
-        let can_leave = |vm: &&Vm| occupies(vm) && !has_local_disks(state, spec_of(vm));
-        let mut vms: Vec<&Vm> = later.vms_on(&largest).filter(can_leave).collect();
+        // Place the VMs in the same order as a failover.
+        let (mut vms, _) = leaving_and_staying(&later, &largest);
         vms.sort_by_key(|vm| restart_order(vm));
         let vms: Vec<VmSpec> = vms.into_iter().map(|vm| spec_of(vm).clone()).collect();
         for spec in vms {

@@ -81,6 +81,25 @@ pub fn vms_without_failover(state: &State) -> Option<Reason> {
     Some(Text::join(named, ". ").into_reason(Code::NoHostFits.as_str()))
 }
 
+/// Since when a VM has been one of [`vms_without_failover`], in Unix milliseconds, as far as the events show it. Only a change of
+/// the VM itself has such an event.
+pub fn without_failover_since(state: &State) -> Option<u64> {
+    let mut began_ms: BTreeMap<&str, u64> = BTreeMap::new();
+    for event in state.events_after(0, usize::MAX) {
+        let uuid = event.vm_uuid.as_str();
+        // A stopped VM lacks nothing, so a later start counts instead.
+        if event.kind == "vm.no_failover" || (event.kind == "vm.start" && began_ms.contains_key(uuid)) {
+            began_ms.insert(uuid, event.time_ms);
+        }
+    }
+    let mut hints = Hints::default();
+    let lasting = began_ms.into_iter().filter_map(|(uuid, time_ms)| {
+        let vm = (state.vm_with_uuid(uuid)).filter(|vm| !uuid.is_empty() && expects_failover(vm))?;
+        obstacle(state, vm, Candidates::Registered, hints.of(state, vm)).map(|_| time_ms)
+    });
+    lasting.min()
+}
+
 /// The VM's host requirements: the names of its images, CPU profile, pools, networks and host labels.
 fn needs<'a>(state: &'a State, spec: &'a VmSpec) -> Vec<&'a String> {
     let volumes = spec.disks.iter().filter_map(|disk| state.volume(&disk.volume));

@@ -2,9 +2,9 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use drover_proto::v1::{BmcIdentity, FailoverObstacle, Vm, VmState, VmsStayingDown};
+use drover_proto::v1::{FailoverObstacle, Vm, VmState, VmsStayingDown};
 
-use crate::scheduling::admission::shortage;
+use crate::scheduling::admission::{has_working_bmc, shortage};
 use crate::scheduling::failover::{Candidates, Hints, missing_host};
 use crate::state::{State, host_of, spec_of};
 use crate::storage::local_pools::has_local_disks;
@@ -52,8 +52,7 @@ fn keeps_running(vm: &Vm) -> bool {
 
 /// Why the VM's run would wait for the confirmation that its host is off. A working BMC gives that confirmation.
 fn missing_lease(state: &State, vm: &Vm) -> Option<FailoverObstacle> {
-    let bmc = state.host(host_of(vm)).and_then(|host| host.bmc.as_ref());
-    if bmc.is_some_and(|bmc| bmc.identity() != BmcIdentity::Mismatch && bmc.problem.is_none()) {
+    if has_working_bmc(state, host_of(vm)) {
         return None;
     }
     if !spec_of(vm).restart().restarts() {

@@ -286,7 +286,7 @@ fn drain_plan_lists_targets_obstacles_and_lost_failover_capacity() {
         ("e", "host2"),
         ("f", "host3"),
     ] {
-        c.ok(create(vm));
+        c.ok(highly_available(create(vm)));
         c.run(vm, host);
     }
     let plan = drain::plan(&c.state, "host1").unwrap();

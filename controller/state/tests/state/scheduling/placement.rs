@@ -3,9 +3,9 @@
 use crate::common::*;
 use drover_proto::v1::command::Kind;
 use drover_proto::v1::{
-    ChangeVmRequest, CordonHostRequest, CreateVm, DrainHostRequest, FailOverVm, HostDown, PlacementRule,
-    PlacementRuleKind, Policy, PolicyChange, RemoveHostRequest, SetHostLabelsRequest, SetPolicyRequest,
-    VmSpec, VmState,
+    self, ChangeVmRequest, CordonHostRequest, CreateVm, DrainHostRequest, FailOverVm, HostDown,
+    PlacementRule, PlacementRuleKind, Policy, PolicyChange, RemoveHostRequest, SetHostLabelsRequest,
+    SetPolicyRequest, VmSpec, VmState,
 };
 use drover_proto::{ApiError, Code};
 use drover_state::placement::explain;
@@ -248,6 +248,10 @@ fn resize_needs_a_stopped_vm_but_placement_can_change_while_running() {
 }
 
 fn sized(name: &str, memory_mib: u64) -> Kind {
+    highly_available(sized_without_restart(name, memory_mib))
+}
+
+fn sized_without_restart(name: &str, memory_mib: u64) -> Kind {
     Kind::CreateVm(CreateVm {
         spec: Some(VmSpec {
             memory_mib,
@@ -300,6 +304,54 @@ fn admission_control_rejects_loss_of_failover_capacity_with_details() {
     assert!(no_spare(&c.state).contains("no host could take"));
     assert_eq!(c.refused(policy(0, true)), Code::InvalidArgument);
     assert_eq!(c.refused(policy(99, false)), Code::InvalidArgument);
+}
+
+#[test]
+fn vm_that_is_never_restarted_needs_spare_capacity_only_with_a_bmc() {
+    let mut c = Cluster::new();
+    let level = drover_state::levels::FEATURE_LEVEL;
+    c.ok(Kind::RaiseFeatureLevel(v1::RaiseFeatureLevel { level }));
+    c.ok(policy(1, true));
+    let spec = VmSpec {
+        memory_mib: 800,
+        ..vm_spec("new")
+    };
+    assert_eq!(drover_state::headroom(&c.state, &spec).unwrap().vms, 3);
+    for (vm, host) in [("a", "host1"), ("b", "host2")] {
+        c.ok(sized_without_restart(vm, 800));
+        c.run(vm, host);
+    }
+    admission::admit_start(&c.state, &spec).unwrap();
+    c.ok(sized_without_restart("c", 900));
+    c.run("c", "host3");
+    assert_eq!(no_spare(&c.state), "");
+
+    c.ok(Kind::SetHostBmc(v1::SetHostBmcRequest {
+        name: "host3".into(),
+        url: "https://bmc3".into(),
+        user: "root".into(),
+        password: "secret".into(),
+        ..v1::SetHostBmcRequest::default()
+    }));
+    assert_eq!(
+        no_spare(&c.state),
+        "if host3 failed, no host could take c (900 MiB)"
+    );
+}
+
+#[test]
+fn host_full_of_vms_that_stay_with_it_hides_no_shortage() {
+    let mut c = Cluster::new();
+    for (vm, host) in [("a", "host1"), ("b", "host2")] {
+        c.ok(sized(vm, 800));
+        c.run(vm, host);
+    }
+    c.ok(sized_without_restart("c", 900));
+    c.run("c", "host3");
+    assert_eq!(
+        no_spare(&c.state),
+        "if host2 failed, no host could take b (800 MiB)"
+    );
 }
 
 #[test]

@@ -237,7 +237,9 @@ fn drain_estimate_caps_disk_bytes_at_pool_usage() {
 #[test]
 fn a_vm_on_a_local_disk_needs_no_spare_capacity() {
     let mut c = cluster(&[]);
-    run_with_disk(&mut c, "local-host1");
+    c.ok(create_volume("data", "local-host1", 10 * GIB));
+    c.ok(highly_available(create_with_disks("vm1", &["data"])));
+    c.run("vm1", "host1");
     c.ok(Kind::SetPolicy(SetPolicyRequest {
         policy: Some(Policy {
             failures_to_tolerate: 1,
