@@ -33,9 +33,9 @@ impl Reconciler for Shutdowns {
         let before = std::mem::take(&mut self.0);
         let mut commands = Vec::new();
         for vm in state.vms_shutting_down() {
-            // A restart is not forced while the host is lost; its timeout restarts when the host returns.
+            // A VM that is to start again is not forced off while its host is lost; its timeout restarts when the host returns.
             let is_lost = vm.state() == VmState::Unknown || state.check_not_unreachable(host_of(vm)).is_err();
-            let waits = vm.state() == VmState::Stopping || (vm.restarting && is_lost);
+            let waits = vm.state() == VmState::Stopping || (vm.desired_running && is_lost);
             if vm.force_after_ms == 0 || waits {
                 continue;
             }

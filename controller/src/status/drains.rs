@@ -11,17 +11,22 @@ use crate::host_facts::name_of;
 const DELAYS_MAX: usize = 16;
 
 /// Marks the VMs that have not left the host, whatever the drain has asked of them, and omits those that a user has stopped.
+/// A drain that has ended waits for no VM, and only a failed one still names the VMs that are stuck on the host.
 pub(crate) fn mark_remaining_vms(state: &State, host: &mut Host) {
     let name = name_of(host).to_owned();
     let Some(drain) = &mut host.drain else { return };
-    let is_moving = drain.phase() == DrainPhase::Moving;
-    if !is_moving && drain.phase() != DrainPhase::Empty {
+    let phase = drain.phase();
+    if phase == DrainPhase::Returning {
         return;
     }
+    let is_moving = phase == DrainPhase::Moving;
     drain.vms.retain_mut(|entry| {
-        let here = state.vm(&entry.vm).filter(|vm| is_moving && host_of(vm) == name);
-        entry.still_here = here.is_some_and(occupies);
-        let remains = entry.still_here || here.is_some_and(|vm| vm.desired_running);
+        let here = state.vm(&entry.vm).filter(|vm| host_of(vm) == name);
+        entry.still_here = is_moving && here.is_some_and(occupies);
+        // A user's start has withdrawn the drain's shutdown.
+        entry.stopped &= !here.is_some_and(|vm| occupies(vm) && vm.desired_running);
+        let is_named = is_moving || (phase == DrainPhase::Failed && entry.reason.is_some());
+        let remains = is_named && here.is_some_and(|vm| occupies(vm) || vm.desired_running);
         remains || !entry.to.is_empty() || entry.stopped || entry.was_stopped
     });
 }

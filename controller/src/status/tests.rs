@@ -29,14 +29,45 @@ fn with_web() -> State {
 }
 
 fn report(state: &mut State, reported: VmState) {
+    report_with(state, reported, None);
+}
+
+fn report_with(state: &mut State, reported: VmState, devices: Option<v1::VmDevices>) {
     let report = v1::ReportVmRequest {
         host: "host1".into(),
         vm: "web".into(),
         epoch: 1,
         state: reported.into(),
+        devices,
         ..Default::default()
     };
     apply(state, Kind::ReportVm(report));
+}
+
+/// Begins a drain of host1, which notes `reason` for "web", or else shuts it down.
+fn drain_web(state: &mut State, reason: Option<v1::Reason>) {
+    let drain = v1::DrainHostRequest {
+        name: "host1".into(),
+        on_stuck: v1::OnStuck::Stop.into(),
+        ..Default::default()
+    };
+    apply(state, Kind::DrainHost(drain));
+    let note = v1::NoteDrain {
+        host: "host1".into(),
+        vm: "web".into(),
+        stops: reason.is_none(),
+        reason,
+        ..Default::default()
+    };
+    apply(state, Kind::NoteDrain(note));
+}
+
+/// What the drain of host1 says about its VMs.
+fn lines(state: &State) -> Vec<String> {
+    let mut host: Host = state.host("host1").unwrap().clone();
+    drains::mark_remaining_vms(state, &mut host);
+    let drain = drover_views::DrainView::from(host.drain.unwrap());
+    drain.vms.iter().map(drover_views::DrainedVmView::line).collect()
 }
 
 fn web(state: &State) -> Vm {
@@ -139,6 +170,99 @@ fn each_pending_detach_has_a_note() {
 }
 
 #[test]
+fn a_pending_detach_does_not_hide_an_ignored_shutdown() {
+    let state = with_web();
+    let mut vm = web(&state);
+    vm.shutdown = 1;
+    vm.spec.as_mut().unwrap().disks = vec![v1::VmDisk {
+        detach_revision: 1,
+        ..Default::default()
+    }];
+    assert_eq!(vms::status(&state, &vm).summary, "running, asked to shut down");
+}
+
+#[test]
+fn a_forward_is_closed_once_its_nic_is_detached() {
+    let mut state = with_web();
+    let host = v1::HostSpec {
+        vxlan: "10.0.0.1".into(),
+        networking: "ok".into(),
+        nat: "ok".into(),
+        supports_network_options: true,
+        ..state.host("host1").unwrap().spec.clone().unwrap()
+    };
+    apply(&mut state, Kind::RegisterHost(host));
+    let network = Some(v1::Network {
+        name: "nat0".into(),
+        nat: true,
+        ..Default::default()
+    });
+    apply(&mut state, Kind::CreateNetwork(v1::CreateNetwork { network }));
+    let nic = Some(v1::VmNic {
+        network: "nat0".into(),
+        mac: "52:54:00:00:00:01".into(),
+        ..Default::default()
+    });
+    apply(
+        &mut state,
+        Kind::AttachNic(v1::AttachNic {
+            vm: "web".into(),
+            nic,
+        }),
+    );
+    let add = v1::AddPortForwardRequest {
+        network: "nat0".into(),
+        forward: Some(v1::PortForward {
+            port: 8080,
+            vm: "web".into(),
+            vm_port: 80,
+            ..Default::default()
+        }),
+        ..Default::default()
+    };
+    apply(&mut state, Kind::AddPortForward(add));
+    assert!(vms::status(&state, &web(&state)).conditions.is_empty());
+
+    let detach = v1::DetachNic {
+        vm: "web".into(),
+        nic: "nat0".into(),
+    };
+    apply(&mut state, Kind::DetachNic(detach));
+    let released = v1::VmDevices {
+        revision: web(&state).spec.unwrap().devices_revision,
+        reports_nics: true,
+        ..Default::default()
+    };
+    report_with(&mut state, VmState::Running, Some(released));
+    let status = vms::status(&state, &web(&state));
+    assert_eq!(status.conditions, ["forward_closed"]);
+    assert!(notes(&status).contains("tcp/8080"), "{status:?}");
+}
+
+#[test]
+fn disk_trouble_lasts_while_the_host_reports_it() {
+    let mut state = with_web();
+    let mut status_with = |reason| {
+        let disk = v1::VmDevice {
+            volume: "data".into(),
+            state: v1::VmDeviceState::Attached.into(),
+            reason,
+            ..Default::default()
+        };
+        let devices = v1::VmDevices {
+            devices: vec![disk],
+            ..Default::default()
+        };
+        report_with(&mut state, VmState::Running, Some(devices));
+        vms::status(&state, &web(&state))
+    };
+    let status = status_with(Some(ApiError::new(Code::DiskUnusable, "full").to_reason()));
+    assert_eq!(status.conditions, ["disk_trouble"]);
+    assert_eq!(status.tone(), StatusTone::Bad);
+    assert_eq!(status_with(None).summary, "running");
+}
+
+#[test]
 fn a_lost_host_asks_for_one_confirmation_per_loss() {
     let mut state = with_web();
     lose(&mut state, "host1");
@@ -192,31 +316,44 @@ fn only_a_cordoned_host_without_guests_is_off_for_maintenance() {
 #[test]
 fn a_vm_that_a_drain_shuts_down_remains_until_its_run_has_ended() {
     let mut state = with_web();
-    let drain = v1::DrainHostRequest {
-        name: "host1".into(),
-        on_stuck: v1::OnStuck::Stop.into(),
-        ..Default::default()
-    };
-    apply(&mut state, Kind::DrainHost(drain));
-    let stop = v1::NoteDrain {
-        host: "host1".into(),
-        vm: "web".into(),
-        stops: true,
-        ..Default::default()
-    };
-    apply(&mut state, Kind::NoteDrain(stop));
-    let lines = |state: &State| -> Vec<String> {
-        let mut host: Host = state.host("host1").unwrap().clone();
-        drains::mark_remaining_vms(state, &mut host);
-        let drain = drover_views::DrainView::from(host.drain.unwrap());
-        drain.vms.iter().map(drover_views::DrainedVmView::line).collect()
-    };
+    drain_web(&mut state, None);
     assert_eq!(lines(&state), ["web is shutting down"]);
     assert!(notes(&vms::status(&state, &web(&state))).ends_with("abort the drain of host1"));
     report(&mut state, VmState::Stopped);
     assert_eq!(lines(&state), ["web was shut down"]);
     apply(&mut state, Kind::StopVm(v1::StopVm { name: "web".into() }));
     assert!(lines(&state).is_empty());
+}
+
+#[test]
+fn a_drain_does_not_show_a_withdrawn_shutdown() {
+    let mut state = with_web();
+    drain_web(&mut state, None);
+    apply(&mut state, Kind::StartVm(v1::StartVm { name: "web".into() }));
+    assert_eq!(lines(&state), ["web is waiting for its migration"]);
+}
+
+#[test]
+fn an_ended_drain_names_only_the_vms_that_still_explain_its_failure() {
+    let why = ApiError::new(Code::NoHostFits, "full").to_reason();
+    let mut aborted = with_web();
+    drain_web(&mut aborted, Some(why.clone()));
+    let mut failed = aborted.clone();
+    let abort = v1::AbortDrainRequest {
+        name: "host1".into(),
+        ..Default::default()
+    };
+    apply(&mut aborted, Kind::AbortDrain(abort));
+    assert!(lines(&aborted).is_empty());
+
+    let end = v1::EndDrain {
+        host: "host1".into(),
+        reason: Some(why),
+    };
+    apply(&mut failed, Kind::EndDrain(end));
+    assert!(lines(&failed)[0].starts_with("web cannot be migrated"));
+    report(&mut failed, VmState::Stopped);
+    assert!(lines(&failed).is_empty());
 }
 
 #[test]

@@ -65,9 +65,10 @@ pub(crate) fn status(state: &State, vm: &Vm) -> ObjectStatus {
                 account.add(DISK_TROUBLE.condition);
             }
             if !vm.deleting {
-                add_shutdown(&mut account, state, vm, &spec.name);
                 add_detaches(&mut account, state, spec);
                 add_closed_forwards(&mut account, state, &spec.name);
+                // Last, so that an ignored shutdown is the summary.
+                add_shutdown(&mut account, state, vm, &spec.name);
             }
         }
         (VmState::Paused, _) => account.raise_state(),
@@ -129,9 +130,10 @@ fn add_shutdown(account: &mut Account, state: &State, vm: &Vm, name: &str) {
     };
     let host = host_of(vm);
     let drain = state.host(host).and_then(|host| host.drain.as_ref());
-    // A drain would repeat a shutdown that a start withdraws.
+    // A drain would repeat a shutdown that a start withdraws, and a start does not affect that of the cluster.
     let keep =
         match drain.is_some_and(|drain| drain.vms.iter().any(|entry| entry.vm == name && entry.stopped)) {
+            _ if vm.desired_running && state.shutdown().is_some() => "run `ctl cluster start`".to_owned(),
             true => format!("abort the drain of {host}"),
             false => format!("run `ctl vm start {name}`"),
         };

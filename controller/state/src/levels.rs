@@ -398,6 +398,9 @@ pub const CONFIRMED_OFF: u32 = 5;
 /// The next start of a stopped VM prefers the host to which it was moved.
 pub const NEXT_HOSTS: u32 = 5;
 
+/// Only a user's restart marks a VM as restarting. A guest that obeys a shutdown soon after it was withdrawn boots again.
+pub const WITHDRAWN_SHUTDOWNS: u32 = 5;
+
 /// A refused BMC login is recorded before it is a problem. A failed switch-off is repeated when the login works again.
 pub const BMC_RETRIES: u32 = 5;
 

@@ -368,6 +368,9 @@ pub const MAINTENANCE_RUNS_MAX: usize = 20;
 pub const MAINTENANCE_PARALLEL_MAX: u32 = 64;
 /// How long a guest may take to shut down during a drain, in ms.
 pub const SHUTDOWN_MS: u64 = 3 * 60_000;
+/// How long a guest's power-off still counts as its answer to a withdrawn shutdown, in ms. Some guests take that long, because
+/// they install updates while they shut down.
+pub const WITHDRAWN_SHUTDOWN_MS: u64 = 30 * 60_000;
 /// The highest bandwidth cap, MiB/s.
 pub const BANDWIDTH_MIB_S_MAX: u64 = 1_048_576;
 

@@ -143,6 +143,7 @@ fn a_change_with_dry_run_is_sent_only_as_one_and_nothing_is_awaited() {
         ("cluster shutdown", "ShutdownCluster"),
         ("cluster set balance on", "SetPolicy"),
         ("token create ci", "CreateToken"),
+        ("host drain host1 --abort", "AbortDrain"),
     ] {
         let ended = fake.run(&format!("{line} --dry-run"));
         let expected = format!(
@@ -162,6 +163,7 @@ fn a_change_with_dry_run_is_sent_only_as_one_and_nothing_is_awaited() {
         "shutdown_cluster",
         "set_policy",
         "create_token",
+        "abort_drain",
     ] {
         assert_eq!(fake.calls(call), 0, "{call}");
     }

@@ -143,7 +143,7 @@ fn a_drain_is_followed_to_its_end_which_the_exit_code_tells() {
     );
     let shown = fake.run("host show host1 -o json").json();
     assert_eq!(shown["drain"]["phase"], "failed");
-    assert_eq!(fake.run("host drain host1 --dry-run --abort").code, Some(2));
+    assert_eq!(fake.run("host drain host1 --dry-run --no-wait").code, Some(2));
 }
 
 #[test]

@@ -242,14 +242,23 @@ pub(super) fn disk<'a>(state: &'a State, field: &str, name: &str, read_only: boo
     targets
 }
 
-/// The target for withdrawing the detach of a writable disk of `vm`: the team that would keep the volume. So a team cannot
-/// take back a volume that an operator of the whole cluster detaches. `None` if no such detach is pending.
+/// The target for withdrawing the detach of a disk of `vm`: the teams that would still have the volume afterwards. So a team
+/// cannot take back a volume that an operator of the whole cluster detaches. `None` if no such detach is pending.
+///
+/// The refusal admits that the volume exists, so the target for `vm` must come first.
 pub(super) fn withdrawn_disk<'a>(state: &'a State, vm: &str, field: &str, name: &str) -> Option<Target<'a>> {
     let mut disks = state.vm(vm)?.spec.iter().flat_map(|spec| &spec.disks);
-    let is_pending = disks.any(|disk| disk.volume == name && disk.detach_revision > 0 && !disk.read_only);
-    (is_pending && state.feature_level() >= PENDING_DETACHES).then(|| {
+    let pending = disks.find(|disk| disk.volume == name && disk.detach_revision > 0)?;
+    (state.feature_level() >= PENDING_DETACHES).then(|| {
+        let message = format!(
+            "volume {name} is being detached from {vm}, and your team does not keep it; withdrawing the detach needs an operator of the whole cluster"
+        );
+        let refusal = denied(field, message);
         let kept_for = state.volume(name).map(|volume| volume.kept_for.as_slice());
-        one_of(kept_for, hidden(Code::VolumeNotFound, field, name))
+        match pending.read_only {
+            true => one_of(holders(state, name, |disk| disk.detach_revision == 0), refusal),
+            false => one_of(kept_for, refusal),
+        }
     })
 }
 

@@ -5,7 +5,7 @@
 use drover_proto::v1::{Reason, Vm, VmDevice, VmDeviceState, VmPriority, VmState};
 use drover_proto::{ApiError, Code};
 
-use crate::levels::{FAILOVER, IGNORED_SHUTDOWNS};
+use crate::levels::{FAILOVER, IGNORED_SHUTDOWNS, WITHDRAWN_SHUTDOWNS};
 use crate::limits::{RESTARTS_MAX, SHUTDOWN_MS};
 use crate::state::{State, arrival_migration, epoch_of, spec_of};
 
@@ -100,6 +100,14 @@ pub fn may_restart(state: &State, vm: &Vm) -> bool {
 pub(crate) fn stays_running(state: &State, vm: &Vm) -> bool {
     let may_ignore = vm.shutdown != 0 && !(1..=SHUTDOWN_MS).contains(&vm.force_after_ms);
     vm.desired_running || (may_ignore && state.feature_level >= IGNORED_SHUTDOWNS)
+}
+
+/// Whether the VM's guest was asked to shut down with the cluster, and is to start again afterwards. Below
+/// [`WITHDRAWN_SHUTDOWNS`] such a VM is marked as restarting instead.
+pub(crate) fn shuts_down_with_cluster(state: &State, name: &str) -> bool {
+    state.feature_level >= WITHDRAWN_SHUTDOWNS
+        && state.shutdown().is_some()
+        && (state.vm(name)).is_some_and(|vm| vm.desired_running && vm.shutdown != 0)
 }
 
 /// Whether an attached disk has a problem: the guest waits for it, or may have lost writes.

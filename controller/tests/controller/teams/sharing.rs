@@ -150,12 +150,22 @@ async fn team_cannot_claim_a_volume_that_an_admin_is_detaching() {
     t.ada::<rpc::DetachDisk>(detach("web", "web-data")).await.unwrap();
     assert_eq!(
         t.refused::<rpc::AttachDisk>(attach("web", "web-data")).await,
-        Code::VolumeNotFound
+        Code::Denied
     );
     t.stop("web").await;
     assert_eq!(
         t.refused::<rpc::AttachDisk>(attach("web", "web-data")).await,
         Code::VolumeNotFound
+    );
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn team_is_denied_the_withdrawal_of_an_admins_detach_of_a_read_only_disk() {
+    let t = Teams::start().await;
+    t.admin::<rpc::DetachDisk>(detach("web", "tools")).await;
+    assert_eq!(
+        t.refused::<rpc::AttachDisk>(attach("web", "tools:ro")).await,
+        Code::Denied
     );
 }
 

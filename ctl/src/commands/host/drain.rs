@@ -27,8 +27,8 @@ const POLL_INTERVAL: Duration = Duration::from_millis(250);
 pub struct DrainArgs {
     /// Name of the host
     pub host: String,
-    /// Show the target host of each VM, and the side effects; do not drain
-    #[arg(long, conflicts_with_all = ["abort", "deadline", "no_wait"])]
+    /// Show what the drain or its abort would do; change nothing
+    #[arg(long, conflicts_with_all = ["deadline", "no_wait"])]
     pub dry_run: bool,
     /// Abort the drain; the host stays cordoned
     #[arg(long, conflicts_with_all = ["deadline", "on_stuck", "no_wait"])]
@@ -90,10 +90,10 @@ pub async fn drain(session: &Session, args: DrainArgs) -> Result<()> {
         no_wait,
         timeout,
     } = args;
-    if dry_run {
-        return show_plan(session, &name, with_data, on_stuck).await;
-    }
     if abort {
+        if dry_run {
+            crate::dry_run::begin(session.out);
+        }
         let sentence = format!(
             "aborted the drain of {name}, which stays cordoned; `ctl host restore {name}` migrates its VMs back, `ctl host uncordon {name}` does not"
         );
@@ -101,6 +101,9 @@ pub async fn drain(session: &Session, args: DrainArgs) -> Result<()> {
         let request = v1::AbortDrainRequest { request_id, name };
         let host = session.client.ask::<rpc::AbortDrain>(request).await?;
         return session.out.done(&HostView::from(host), &sentence);
+    }
+    if dry_run {
+        return show_plan(session, &name, with_data, on_stuck).await;
     }
     let drain = Drain {
         reason,

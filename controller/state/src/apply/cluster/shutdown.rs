@@ -6,12 +6,13 @@ use drover_proto::v1::{
     StartClusterRequest, VmState,
 };
 
-use crate::apply::vms::restarts::explain_restart;
+use crate::apply::vms::restarts::{explain_restart, withdraw_shutdown};
 use crate::apply::{Applied, Tx, applied, reason};
 use crate::event_kind;
 use crate::fields::{invalid, listed};
 use crate::hosts::cluster_shutdown::{Step, progress, step_at};
 use crate::hosts::{drain_phase, host_name};
+use crate::levels::WITHDRAWN_SHUTDOWNS;
 use crate::limits::{SHUTDOWN_MS, SHUTDOWN_MS_MAX};
 use crate::reasons::stored;
 use crate::vms::checks::{awaits_first_report, has_reason};
@@ -116,7 +117,9 @@ impl Tx<'_> {
         if awaits_first_report(vm) {
             return self.end_run(name);
         }
-        vm.restarting = vm.desired_running;
+        if level < WITHDRAWN_SHUTDOWNS {
+            vm.restarting = vm.desired_running;
+        }
         let message = format!(
             "the cluster is shutting down: the guest has {} s to power off",
             force_after_ms.div_ceil(1_000)
@@ -141,7 +144,7 @@ impl Tx<'_> {
     }
 
     fn end_shutdown(&mut self, cause: &str) {
-        let level = self.state.feature_level;
+        let (level, now_ms) = (self.state.feature_level, self.now_ms);
         let Some(shutdown) = self.state.shutdown.take() else {
             return;
         };
@@ -152,6 +155,10 @@ impl Tx<'_> {
             // A guest that obeys the power button starts again. One that ignores it is no longer forced off.
             if vm.restarting && vm.force_after_ms == shutdown.force_after_ms {
                 vm.force_after_ms = 0;
+            }
+            // A shutdown or a restart that a user has requested continues.
+            if level >= WITHDRAWN_SHUTDOWNS && vm.desired_running && !vm.restarting {
+                withdraw_shutdown(vm, now_ms);
             }
             if has_reason(vm, Code::ClusterShutdown) {
                 vm.reason = None;

@@ -25,7 +25,7 @@ use crate::apply::{Applied, Tx, bounded, reason};
 use crate::event_kind;
 use crate::fields::{self, invalid, listed, quoted};
 use crate::hosts::{drain_phase, is_own_drain};
-use crate::levels::{ALL_CONFLICTS, DEPARTURES, DRAINS_YIELD, LATER_DECISIONS};
+use crate::levels::{ALL_CONFLICTS, DEPARTURES, DRAINS_YIELD, LATER_DECISIONS, WITHDRAWN_SHUTDOWNS};
 use crate::limits::{DRAIN_MS_MAX, FAILED_HOSTS_MAX, SHUTDOWN_MS};
 use crate::networks::gateway_choice::{drain_warning, unreported_drain_warning};
 use crate::scheduling::cordons::drains_data;
@@ -33,7 +33,7 @@ use crate::scheduling::drain::{data_limit_ms, default_limit_ms, leave_order};
 use crate::scheduling::drain_attempts::Attempts;
 use crate::scheduling::drain_end::{check_ceph_agrees, has_vms};
 use crate::scheduling::drain_waits::is_restarting;
-use crate::state::{host_of, is_committed, is_ended, occupies};
+use crate::state::{State, host_of, is_committed, is_ended, occupies};
 use crate::storage::host_data::{bytes_on, describe_data_on, has_files};
 
 /// The error for a command that is invalid in the drain's current phase.
@@ -47,6 +47,12 @@ fn refuse_while_moving(name: &str, host: &Host) -> Result<(), ApiError> {
         return Err(wrong_drain_phase("name", name, &what));
     }
     Ok(())
+}
+
+/// Whether a user has started the VM after the drain's shutdown, so that it has a run that is to continue.
+fn is_started_again(state: &State, entry: &DrainedVm) -> bool {
+    state.feature_level >= WITHDRAWN_SHUTDOWNS
+        && (state.vm(&entry.vm)).is_some_and(|vm| vm.desired_running && occupies(vm))
 }
 
 /// Clears the Ceph gate's decisions about an earlier drain. Only the leader returns the permit.
@@ -404,8 +410,8 @@ impl Tx<'_> {
             ),
             Some(_) => (String::new(), String::new()),
         };
-        let stopped =
-            (drain.iter().flat_map(|drain| &drain.vms)).filter(|entry| entry.stopped || is_restarting(entry));
+        let stopped = (drain.iter().flat_map(|drain| &drain.vms))
+            .filter(|entry| (entry.stopped && !is_started_again(state, entry)) || is_restarting(entry));
         let stopped: Vec<String> = stopped.map(|entry| entry.vm.clone()).collect();
         if !stopped.is_empty() && state.feature_level >= LATER_DECISIONS {
             message += &format!(
@@ -451,13 +457,15 @@ impl Tx<'_> {
                 && level >= DEPARTURES
             {
                 let vm = self.vm_mut(&entry.vm);
-                // Mark the VM as restarting, or a shutdown still in progress would count as the guest's own power-off.
-                vm.restarting |= occupies(vm) && vm.shutdowns != 0;
-                if vm.shutdown == 0 {
-                    // Clear the force-off timeout, so that a guest that ignores the withdrawn shutdown keeps running.
-                    vm.force_after_ms = 0;
+                if level < WITHDRAWN_SHUTDOWNS {
+                    // Mark the VM as restarting, or a shutdown still in progress would count as the guest's own power-off.
+                    vm.restarting |= occupies(vm) && vm.shutdowns != 0;
+                    if vm.shutdown == 0 {
+                        // Clear the force-off timeout, so that a guest that ignores the withdrawn shutdown keeps running.
+                        vm.force_after_ms = 0;
+                    }
+                    explain_restart(level, vm);
                 }
-                explain_restart(level, vm);
                 vm.ordered_start |= is_leaving && !occupies(vm);
                 if level >= LATER_DECISIONS {
                     self.follow_restart(name, entry);

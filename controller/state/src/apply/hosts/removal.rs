@@ -53,6 +53,11 @@ impl Tx<'_> {
         }
         self.revoke_host(name);
         self.state.hosts.remove(name);
+        let preferring = self.state.vms().filter(|vm| vm.next_host == *name);
+        let preferring: Vec<String> = preferring.map(|vm| spec_of(vm).name.clone()).collect();
+        for vm in preferring {
+            self.vm_mut(&vm).next_host.clear();
+        }
         self.state.bmc_logins.remove(name);
         self.compare_bmcs();
         if cleans_up {

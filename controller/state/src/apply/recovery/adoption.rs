@@ -28,6 +28,7 @@ use crate::limits::{
 };
 use crate::requests::validate;
 use crate::state::{epoch_of, host_of, is_committed, is_ended, migration_number, occupies, spec_of};
+use crate::vms::checks::shuts_down_with_cluster;
 use crate::vms::copies::CopyFor;
 use crate::vms::io_limits::with_limits_of;
 use crate::vms::uuid::uuid_of;
@@ -247,11 +248,13 @@ impl Tx<'_> {
         let awaits_confirmation = self.state.awaits_confirmation() && run.running != Some(true);
         let reported_expired =
             awaits_confirmation && self.state.recovery.is_some() && run.running == Some(false);
+        let with_cluster = shuts_down_with_cluster(self.state, &run.vm);
         let vm = self.vm_mut(&run.vm);
         (vm.awaits_confirmation, vm.reported_expired) = (awaits_confirmation, reported_expired);
         let was_unconfirmed = std::mem::take(&mut vm.adoptable_epoch) != 0;
         if !continues || vm.state() != VmState::Stopping {
-            let keeps_shutdown = continues && !was_unconfirmed && (!vm.desired_running || vm.restarting);
+            let keeps_shutdown =
+                continues && !was_unconfirmed && (!vm.desired_running || vm.restarting || with_cluster);
             self.place_reported(host, run, continues, keeps_shutdown);
             let since = if is_same { "" } else { ", started after the backup" };
             let message = format!("{} runs on {host}, reported by its agent{since}", run.vm);

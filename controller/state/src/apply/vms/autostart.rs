@@ -7,7 +7,9 @@ use drover_proto::v1::{Reason, VmState};
 use crate::apply::Tx;
 use crate::event_kind;
 use crate::levels::AUTOSTART;
-use crate::vms::checks::{has_autostart, is_highly_available, is_permanent, may_restart};
+use crate::vms::checks::{
+    has_autostart, is_highly_available, is_permanent, may_restart, shuts_down_with_cluster,
+};
 
 impl Tx<'_> {
     /// Ends a run that the VM's host no longer reports, with the reason `why`.
@@ -22,8 +24,9 @@ impl Tx<'_> {
             self.shorten_backoff(name);
         } else if !self.block_if_suspect(name) {
             let why = self.stored(why);
+            let with_cluster = shuts_down_with_cluster(self.state, name);
             let vm = self.vm_mut(name);
-            if vm.desired_running && !vm.restarting {
+            if vm.desired_running && !vm.restarting && !with_cluster {
                 let message = text![name, " was interrupted: ", &why];
                 self.vm_event(event_kind!("vm.interrupted"), name, message);
             }

@@ -36,7 +36,7 @@ use crate::requests::validate;
 use crate::scheduling::placement;
 use crate::state::{epoch_of, host_of, is_committed, occupies, spec_of};
 use crate::storage::volumes;
-use crate::vms::checks::has_disk_problem;
+use crate::vms::checks::{has_disk_problem, shuts_down_with_cluster};
 use crate::vms::purpose::Purpose;
 use crate::vms::slots::assign_slots;
 use crate::vms::{disk_order, io_limits, serials};
@@ -522,7 +522,7 @@ impl Tx<'_> {
             return Err(ApiError::new(Code::VmState, message).field("vm"));
         }
         let name = &force.vm;
-        if !vm.restarting {
+        if !vm.restarting && !shuts_down_with_cluster(self.state, name) {
             return self.stop(name);
         }
         // If the host is lost, failover starts the next run, after waiting for the BMC and the grace period.

@@ -22,7 +22,7 @@ use drover_proto::{ApiError, Code, text};
 
 use super::availability::waits_for_locks;
 use super::boot::{add_variables, asks_for_firmware, check_feasible};
-use super::restarts::explain_restart;
+use super::restarts::{explain_restart, withdraw_shutdown};
 use crate::apply::hosts::leases::{host_lost_message, is_left_alone};
 use crate::apply::storage::failed_restores::check_no_cancelled_restore;
 use crate::apply::storage::lost_volumes::check_no_lost_volumes;
@@ -31,7 +31,7 @@ use crate::conflicts::{Intent, check_free, check_not_being_restored};
 use crate::event_kind;
 use crate::fields::{self, listed, quoted};
 use crate::hosts::cluster_shutdown::check_not_shut_down;
-use crate::levels::{ADDRESS_CHANGES, SAVED_VOLUME_OWNERS};
+use crate::levels::{ADDRESS_CHANGES, SAVED_VOLUME_OWNERS, WITHDRAWN_SHUTDOWNS};
 use crate::limits::{MODEL_RNG, RESET_INTERVAL_MS, RETIRED_MAX, VMS_MAX};
 use crate::networks::addresses;
 use crate::reasons::{stored, with_code};
@@ -147,12 +147,17 @@ impl Tx<'_> {
             self.vm_mut(name).ordered_start &= state != VmState::Pending;
             return Ok(self.vm_response(name, true));
         }
+        let (level, now_ms) = (self.state.feature_level, self.now_ms);
         let vm = self.vm_mut(name);
         vm.desired_running = true;
         vm.restarts = 0;
         vm.hosts_lost = 0;
-        // The guest may already be shutting down; then it is started again.
-        vm.shutdown = 0;
+        if level >= WITHDRAWN_SHUTDOWNS {
+            // The guest may already be shutting down; then it is started again.
+            withdraw_shutdown(vm, now_ms);
+        } else {
+            vm.shutdown = 0;
+        }
         // A VM that is still stopping is placed again after it has stopped.
         if matches!(state, VmState::Stopped | VmState::Failed) {
             self.set_vm_state(name, VmState::Pending, None);
@@ -431,6 +436,7 @@ impl Tx<'_> {
         if state != VmState::Unknown && matches!(report.state(), VmState::Stopped | VmState::Failed) {
             self.forget_host_losses(name);
         }
+        let is_forced = code == Code::ForcedOff.as_str();
         match (state, report.state()) {
             (VmState::Stopping, VmState::Stopped | VmState::Failed) => self.on_stop_confirmed(name),
             (VmState::Stopping, _) => {}
@@ -447,6 +453,11 @@ impl Tx<'_> {
                     self.on_failure_reported(name, why);
                 }
             }
+            (_, VmState::Stopped) if !is_forced && self.may_obey_withdrawn_shutdown(name) => {
+                // The run ends as in a restart, which clears this mark again.
+                self.vm_mut(name).restarting = true;
+                self.finish_run(name, "the guest obeyed a withdrawn shutdown, so it boots again");
+            }
             (_, VmState::Stopped) => {
                 // During a cluster shutdown, a guest may power off on its own in response to the same UPS signal.
                 let in_shutdown = self.state.shutdown().is_some();
@@ -455,8 +466,7 @@ impl Tx<'_> {
                     // The guest powered off on its own.
                     self.cancel_restart_after_drain(name);
                 }
-                let is_forced = |why: &Reason| why.code == Code::ForcedOff.as_str();
-                match report.reason.as_ref().is_some_and(is_forced) {
+                match is_forced {
                     true => self.finish_run(name, "it was forced off on its host"),
                     false => self.finish_run(name, "the guest shut down"),
                 }

@@ -8,6 +8,8 @@
 //!
 //! The VM stays desired to run and its run ends like any other, so the next one begins under the usual conditions, whichever
 //! controller leads then. `Vm.restarting` lasts until the run ends or a user stops the VM. A migration carries it along.
+//!
+//! A withdrawn shutdown is no restart: the VM just runs. But its guest may have got the request, and boots again if it obeys.
 
 use drover_proto::v1::{RestartVmRequest, StartVm, Vm, VmState};
 use drover_proto::{ApiError, Code, text};
@@ -16,6 +18,8 @@ use crate::apply::{Applied, Tx, reason};
 use crate::conflicts::{Intent, check_free};
 use crate::event_kind;
 use crate::fields::invalid;
+use crate::levels::WITHDRAWN_SHUTDOWNS;
+use crate::limits::WITHDRAWN_SHUTDOWN_MS;
 use crate::reasons::stored;
 use crate::scheduling::placement::check_next_run;
 use crate::state::{host_of, occupies, spec_of};
@@ -62,6 +66,30 @@ impl Tx<'_> {
     pub(crate) fn force_restart(&mut self, name: &str) {
         self.vm_mut(name).shutdown = 0;
         self.end_run(name);
+    }
+
+    /// Whether a power-off of the guest would count as its answer to a withdrawn shutdown. The time runs from the VM's last
+    /// change, which is the withdrawal or a later one.
+    pub(super) fn may_obey_withdrawn_shutdown(&self, name: &str) -> bool {
+        let may_obey = |vm: &Vm| {
+            vm.desired_running
+                && vm.shutdowns != 0
+                && vm.shutdown == 0
+                && self.now_ms.saturating_sub(vm.changed_ms) < WITHDRAWN_SHUTDOWN_MS
+        };
+        // During a cluster shutdown, the VM waits for its end anyway.
+        self.state.feature_level >= WITHDRAWN_SHUTDOWNS
+            && self.state.shutdown().is_none()
+            && self.state.vm(name).is_some_and(may_obey)
+    }
+}
+
+/// Withdraws the VM's pending shutdown, if it has one. Only from [`WITHDRAWN_SHUTDOWNS`] on.
+pub(crate) fn withdraw_shutdown(vm: &mut Vm, now_ms: u64) {
+    if vm.shutdown != 0 {
+        // The request of an adopted run has not been counted.
+        vm.shutdowns = vm.shutdowns.max(vm.shutdown);
+        (vm.shutdown, vm.force_after_ms, vm.changed_ms) = (0, 0, now_ms);
     }
 }
 

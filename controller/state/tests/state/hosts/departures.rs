@@ -83,8 +83,8 @@ fn cancelled_host_departure_clears_force_off_timeout() {
     let mut c = quorum_ends(RestartPolicy::OnFailure);
     c.ok(uncordon("host2"));
     let vm = c.vm("vm1");
-    assert_eq!((vm.restarting, vm.shutdown, vm.force_after_ms), (true, 0, 0));
-    assert!(!vm.reason.as_ref().unwrap().message.contains("forced after"));
+    assert_eq!((vm.restarting, vm.shutdown, vm.force_after_ms), (false, 0, 0));
+    assert_eq!(vm.reason, None);
 }
 
 #[test]

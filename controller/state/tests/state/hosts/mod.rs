@@ -16,3 +16,4 @@ mod registration_order;
 mod retirement;
 mod terms;
 pub mod unreachable;
+mod withdrawn_shutdowns;

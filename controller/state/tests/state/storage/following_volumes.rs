@@ -228,6 +228,19 @@ fn a_vm_on_a_shared_pool_starts_where_it_was_moved_while_that_host_fits() {
 }
 
 #[test]
+fn a_vm_no_longer_prefers_a_removed_host() {
+    let mut c = cluster(&[]);
+    c.ok(create_volume("root", "nfs", 8 << 20));
+    c.ok(create_with_disks("vm1", &["root"]));
+    c.run("vm1", "host3");
+    end(&mut c, "vm1", stop);
+    c.ok(move_vm("vm1", "host1", ""));
+    assert_eq!(c.vm("vm1").next_host, "host1");
+    c.ok(remove_host1(false));
+    assert_eq!(c.vm("vm1").next_host, "");
+}
+
+#[test]
 fn scattered_volumes_are_gathered_where_most_of_their_data_is() {
     let mut c = stopped();
     c.ok(update("vm1", |vm| vm.host = Some(String::new())));
