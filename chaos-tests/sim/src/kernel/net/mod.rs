@@ -170,6 +170,7 @@ fn quality_of_way(from: MachineId, to: MachineId, channel: Channel, is_call: boo
         .chain(&net.fading)
         .filter(applies)
         .map(|rule| match rule.effect {
+            Effect::CutCalls if !is_call => Quality::Perfect,
             Effect::Cut | Effect::CutCalls => Quality::Cut,
             Effect::Delay(most) if most < Duration::from_millis(100) => Quality::Good,
             Effect::Reset(..=2) => Quality::Good,
