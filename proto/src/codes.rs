@@ -201,6 +201,8 @@ codes! {
     Held = "held", FailedPrecondition;
     /// The request id was used for another request.
     RequestIdReused = "request_id_reused", InvalidArgument;
+    /// The request cannot be tried out as a dry run. Nothing was changed.
+    NoDryRun = "no_dry_run", InvalidArgument;
     /// The leader is unknown or unreachable; retry.
     NoLeader = "no_leader", Unavailable;
     /// The controller has too many requests, and has not executed this one; retry.
