@@ -2,7 +2,7 @@
 //!
 //! - `down-vm-has-a-problem`: a problem is listed soon. Time counts only while the leader can know: it commits promptly, and
 //!   the VM's host is either well connected or lost. A host that is unreachable, a cluster shutdown and an unfinished restore
-//!   stand for their VMs.
+//!   stand for their VMs. The log cannot record a hung VMM below the feature level that introduced that report.
 //! - `problem-lasts-with-harm`: a listed VM stays listed, also after an election. A problem that turns into another one gets
 //!   no all-clear, and keeps its severity. Only while the state says that the VM runs, as after the return of its host, does
 //!   the leader get the time of the first rule again.
@@ -13,6 +13,7 @@ use std::time::Duration;
 
 use drover_controller::problems::{ProblemList, TRANSITION_TIME};
 use drover_proto::v1::{Problem, Severity, Vm, VmState};
+use drover_state::levels::UNRESPONSIVE_VMMS;
 use drover_state::{State, epoch_of, host_of, occupies, uuid_of};
 
 use super::health::{Quorum, commit_sync_time};
@@ -239,11 +240,25 @@ impl Scene<'_> {
         let server = cluster().server(host_of(vm)).filter(|_| occupies(vm));
         self.is_same_leader
             && self.is_leader_healthy
+            && !(self.has_unrecordable_hang(vm)
+                && server.is_some_and(|server| self.quorum.is_reached_by(server)))
             && server.is_none_or(|server| {
                 (self.quorum.is_reached_by(server) || self.quorum.has_lost(server))
                     && !self.quorum.has_link(server.machine, Quality::Poor)
                     && !server.has_copy_on()
             })
+    }
+
+    /// Whether the VMM of a running VM hangs, at a feature level without reports of hangs.
+    fn has_unrecordable_hang(&self, vm: &Vm) -> bool {
+        let hangs = |vmm: &Observed| {
+            vmm.vm == spec_of(vm).name
+                && vmm.epoch == epoch_of(vm)
+                && vmm.hangs.iter().any(|hang| hang.contains(&kernel::now()))
+        };
+        self.state.feature_level() < UNRESPONSIVE_VMMS
+            && vm.state() == VmState::Running
+            && self.vmms.iter().any(hangs)
     }
 
     /// The longest time that the product takes to notice a slow start, a hung VMM, a silent host or a stuck switchover.
