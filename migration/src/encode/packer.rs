@@ -34,6 +34,11 @@ fn is_worthwhile(input_bytes: usize, output_bytes: usize) -> bool {
 }
 
 impl Packer {
+    /// See [`Selector::has_idle_processor`].
+    pub fn has_idle_processor(&self) -> bool {
+        self.selector.has_idle_processor()
+    }
+
     /// The level for `bytes` of content, if it is to be compressed.
     pub fn choose(&mut self, mode: CompressionMode, bytes: usize, budget: Duration) -> Option<Level> {
         match mode {

@@ -97,16 +97,20 @@ impl Default for Selector {
 }
 
 impl Selector {
+    /// Whether the worker has hardly waited for a processor in its recent compressions.
+    pub fn has_idle_processor(&self) -> bool {
+        self.running * 100 >= self.elapsed * IDLE_PERCENT_MIN
+    }
+
     /// The strongest level that compresses `bytes` within `budget`.
     pub fn choose(&mut self, bytes: usize, budget: Duration) -> Option<Level> {
-        let has_idle_processor = self.running * 100 >= self.elapsed * IDLE_PERCENT_MIN;
         let usual_ns = u128::from(self.running) * bytes.div_ceil(1024) as u128;
         let fits = |percent: u64| usual_ns * u128::from(percent) / 100 < budget.as_nanos();
         self.frugal_batches = match fits(100) {
             true => self.frugal_batches.saturating_sub(1),
             false => FRUGAL_BATCHES,
         };
-        let may_be_strong = has_idle_processor && self.frugal_batches == 0;
+        let may_be_strong = self.has_idle_processor() && self.frugal_batches == 0;
         let mut strongest_first = LEVELS.into_iter().rev();
         let found = strongest_first.find(|&(_, percent)| (percent <= 100 || may_be_strong) && fits(percent));
         if found.is_none() && !budget.is_zero() {

@@ -86,6 +86,11 @@ pub(super) struct PageSender {
 }
 
 impl PageSender {
+    /// See [`Packer::has_idle_processor`].
+    pub fn has_idle_processor(&self) -> bool {
+        self.packer.has_idle_processor()
+    }
+
     /// Sends the pages of `job`. The stream is free for other workers while they are read and compressed.
     pub fn send<S: Stream>(
         &mut self,

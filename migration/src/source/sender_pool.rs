@@ -1,6 +1,6 @@
 //! The page streams with their worker threads, which read, encode and send, so that these steps overlap with each other
 //! and with the engine's own thread. A stream can have several workers, because compression takes more processor time
-//! than sending.
+//! than sending. Guests come first, so the additional workers take no jobs while a stream's first one waits for a processor.
 //!
 //! ```text
 //!  engine ──submit(job)──▶ [ queue, a few jobs a worker ] ──▶ workers 0, 2 ──▶ stream 0
@@ -13,6 +13,7 @@
 //! fails reports that once, and all workers stop. The streams are closed only when the pool is shut down, so that the
 //! target learns the reason for an abort from the control channel, and not from a broken stream.
 
+use std::collections::BTreeSet;
 use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError, RwLock, RwLockReadGuard};
 use std::thread::{Builder, Scope};
 use std::time::{Duration, Instant};
@@ -58,6 +59,10 @@ pub(super) struct SenderPool<'a> {
 struct Shared {
     jobs: JobQueue,
     streams: u32,
+    /// The number of workers that the engine has asked for.
+    wanted: u32,
+    /// The first workers of streams that have recently waited for a processor.
+    delayed: BTreeSet<usize>,
     /// The highest number of workers that have taken jobs at the same time.
     used: u32,
     /// Number of workers that wait for a job.
@@ -68,6 +73,29 @@ struct Shared {
     sent: Sent,
     failed: Option<StreamError>,
     shut_down: bool,
+}
+
+impl Shared {
+    /// Sets the number of workers that take jobs. Returns whether it has changed.
+    fn update_active(&mut self) -> bool {
+        let active = match self.delayed.is_empty() {
+            true => self.wanted,
+            false => self.wanted.min(self.streams),
+        };
+        self.used = self.used.max(active);
+        std::mem::replace(&mut self.jobs.active, active as usize) != active as usize
+    }
+
+    /// Records whether `worker` has an idle processor, and returns whether the number of active workers has changed.
+    /// Only the first workers of streams count, because the others measure nothing while they take no jobs.
+    fn record_processor(&mut self, worker: usize, is_idle: bool) -> bool {
+        if is_idle {
+            self.delayed.remove(&worker);
+        } else if worker < self.streams as usize {
+            self.delayed.insert(worker);
+        }
+        self.update_active()
+    }
 }
 
 /// The last progress report.
@@ -122,8 +150,8 @@ impl<'a> SenderPool<'a> {
     /// Lets the first `active` workers take jobs. `is_grouping`: each takes whole huge pages.
     pub fn use_workers(&self, active: u32, is_grouping: bool) {
         let mut queue = self.queue();
-        (queue.jobs.active, queue.jobs.is_grouping) = (active as usize, is_grouping);
-        queue.used = queue.used.max(active);
+        (queue.wanted, queue.jobs.is_grouping) = (active, is_grouping);
+        queue.update_active();
         self.wake_workers();
     }
 
@@ -297,6 +325,11 @@ impl<'a> SenderPool<'a> {
                 Task::Exit => return,
             };
             let mut queue = self.queue();
+            if queue.record_processor(worker, sender.has_idle_processor()) {
+                self.wake_workers();
+                // The queue's capacity has changed too.
+                self.done.notify_all();
+            }
             match done {
                 Ok(sent) => {
                     queue.sent.add(sent);
@@ -382,6 +415,24 @@ mod tests {
     use crate::source::hole_merger::tests::SparseVm;
     use crate::source::page_sender::Content;
     use crate::transport::IDLE_TIMEOUT;
+
+    #[test]
+    fn second_workers_take_no_jobs_while_a_first_one_waits_for_a_processor() {
+        let mut shared = Shared {
+            streams: 4,
+            wanted: 6,
+            ..Shared::default()
+        };
+        let reports = [(5, false), (1, false), (3, false), (1, true), (3, true)];
+        let active = reports.map(|(worker, is_idle)| {
+            shared.record_processor(worker, is_idle);
+            shared.jobs.active
+        });
+        assert_eq!(active, [6, 4, 4, 4, 6]);
+        shared.wanted = 2;
+        assert!(shared.record_processor(0, false));
+        assert_eq!(shared.jobs.active, 2);
+    }
 
     #[test]
     fn reserve_streams_end_each_round_without_taking_jobs() {
