@@ -2,7 +2,7 @@
 
 use std::time::{Duration, Instant};
 
-use anyhow::{Result, bail};
+use anyhow::{Result, bail, ensure};
 use drover_probe::report::{Second, Up};
 use drover_probe::scatter;
 use drover_probe::timed::{self, Timing};
@@ -137,10 +137,10 @@ impl GuestLog {
     }
 
     /// Waits until a migration can be requested, and returns the number of reports before it. The current second is skipped
-    /// because the preparations disturbed it; then the guest's full speed is measured if the workload needs it. All earlier
+    /// because the preparations disturbed it; then the full speed of the guest or its neighbours is measured, if needed. All earlier
     /// output must have been read.
     pub fn await_baseline(&mut self, feed: &mut impl Feed, workload: &Workload) -> Result<usize> {
-        let baseline_s = if workload.measures_work() {
+        let baseline_s = if workload.measures_work() || workload.neighbours {
             work::BASELINE_S
         } else {
             0
@@ -162,12 +162,28 @@ impl GuestLog {
         // Before the wait for the recovery, so that a slow recovery does not add seconds in which a gap could occur.
         let mut impact = self.impact_since(before);
         if workload.measures_work() {
-            while work::lost(&self.reports, before, moved).is_none() {
-                self.await_reports(feed, 1)?;
-            }
-            impact.work = work::lost(&self.reports, before, moved);
+            impact.work = Some(self.await_work_lost(feed, before, moved)?);
         }
         Ok(impact)
+    }
+
+    /// Reads until [`work::lost`] has a result.
+    pub fn await_work_lost(
+        &mut self,
+        feed: &mut (impl Feed + ?Sized),
+        requested: usize,
+        moved: usize,
+    ) -> Result<WorkLost> {
+        ensure!(
+            requested > work::BASELINE_S,
+            "{requested} reports before the migration are too few to show the guest's full speed"
+        );
+        loop {
+            match work::lost(&self.reports, requested, moved) {
+                Some(lost) => return Ok(lost),
+                None => self.await_reports(feed, 1)?,
+            }
+        }
     }
 
     /// How a move affected the guest since its report number `before`.

@@ -13,6 +13,7 @@ use drover_chaos_cluster::cluster::CONTROLLERS;
 use drover_chaos_cluster::network::Delayed;
 
 use crate::configuration::{self, Configuration};
+use crate::cpu_group::CpuGroup;
 use crate::forecast::History;
 use crate::qemu::Launcher;
 use crate::result::{Run, Side};
@@ -80,6 +81,7 @@ impl Race<'_> {
         forced: Option<Configuration>,
     ) -> Result<(Summary, Option<Summary>)> {
         let _shaped = Shaped::new(self.cluster, workload.link)?;
+        let _group = cpu_group(self.cluster, workload)?;
         let launcher = self.qemu.filter(|_| workload.raced);
         let peer = launcher.map(|launcher| trials::select(launcher, workload, forced));
         let peer = peer.transpose()?;
@@ -111,6 +113,8 @@ impl Race<'_> {
                 }
             }
             let last = match workload.image {
+                // A turn with neighbours takes long.
+                _ if workload.neighbours => None,
                 Some(_) => Some(configuration::DEFAULT),
                 None => (configuration.filter(|_| tries_short_downtime(workload, &runs)))
                     .map(Configuration::with_short_downtime),
@@ -134,6 +138,7 @@ impl Race<'_> {
             return Ok(());
         };
         let _shaped = Shaped::new(cluster, workload.link)?;
+        let _group = cpu_group(cluster, workload)?;
         let name = format!("{}-{}", workload.name.to_lowercase(), turn[0]);
         let mut vm = ours::Vm::boot(cluster, *workload, &name, HOSTS[0])
             .context("the baseline's guest does not come up")?;
@@ -199,6 +204,14 @@ impl Race<'_> {
             vm.sweep()?;
         }
         Ok(run)
+    }
+}
+
+/// The neighbours' losses depend on how the threads of different VMMs compete.
+fn cpu_group(cluster: &Cluster, workload: &Workload) -> Result<Option<CpuGroup>> {
+    match workload.neighbours {
+        true => CpuGroup::enter(cluster),
+        false => Ok(None),
     }
 }
 

@@ -11,7 +11,7 @@
 //!                     └─ thread ───────1 MiB────▶ thread             the limit: a plain TCP copy
 //! ```
 //!
-//! Only one guest exists at a time, so that neither has to share the processors with the other. A guest is booted, moved
+//! Only one side has guests at a time, so that neither has to share the processors with the other. A guest is booted, moved
 //! there and back, and ended; then the other side follows. QEMU runs in the configuration that was fastest in the workload's
 //! `trials`. docs/internals/bench.md says what each figure is measured by.
 //!
@@ -25,6 +25,7 @@ mod blackout_parts;
 mod chart;
 mod configuration;
 mod copy;
+mod cpu_group;
 mod disk;
 mod disk_load;
 mod drain;
@@ -43,6 +44,7 @@ mod maintenance;
 mod many;
 mod meter;
 mod migration;
+mod neighbours;
 mod net;
 mod options;
 mod ours;

@@ -187,9 +187,7 @@ fn run(arguments: &Arguments, peer: Option<&Peer>, workloads: &[Workload]) -> Re
         },
         ..Report::default()
     };
-    for image in workloads.iter().filter_map(|workload| workload.image) {
-        images::get(image)?;
-    }
+    images::make(workloads.iter().filter_map(|workload| workload.image))?;
     let cluster = start_cluster(arguments, &arguments.cluster.setup(settings()), workloads)?;
     let baseline = (arguments.baseline.as_ref())
         .map(|binaries| with_baseline(arguments.cluster.setup(settings()), binaries))
@@ -219,7 +217,9 @@ fn run(arguments: &Arguments, peer: Option<&Peer>, workloads: &[Workload]) -> Re
             report.skipped.push(Skipped { name, reason });
         } else {
             let pairs = arguments.pairs.map_or(workload.pairs, usize::from);
-            let (summary, reference) = race.run_workload(workload, pairs, arguments.peer.forced(workload))?;
+            let forced = arguments.peer.forced(workload);
+            let forced = forced.or_else(|| raced_in(&report, workload.peer_of?));
+            let (summary, reference) = race.run_workload(workload, pairs, forced)?;
             write_picture(arguments, workload.name, &picture::draw(workload, &summary))?;
             if let Some(reference) = reference {
                 report.add(reference);
@@ -237,6 +237,12 @@ fn run(arguments: &Arguments, peer: Option<&Peer>, workloads: &[Workload]) -> Re
         write_figures(&mut report)?;
     }
     Ok(report)
+}
+
+/// QEMU's configuration in the workload `name`, if that was raced.
+fn raced_in(report: &Report, name: &str) -> Option<Configuration> {
+    let summary = report.workloads.iter().find(|summary| summary.name == name)?;
+    Configuration::named(summary.peer.as_ref()?.configuration?)
 }
 
 fn write_picture(arguments: &Arguments, name: &str, svg: &str) -> Result<()> {

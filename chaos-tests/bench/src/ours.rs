@@ -19,6 +19,7 @@ use crate::guest::{Feed, Guest, GuestLog};
 use crate::interrupt;
 use crate::many::to_error;
 use crate::meter::Meter;
+use crate::neighbours::{self, Losses};
 use crate::prefault;
 use crate::result::{Cancelled, Measures, Run, Side, millis};
 use crate::watch::{self, Watch};
@@ -50,6 +51,7 @@ pub struct Vm<'a> {
     console: Console<'a>,
     /// The guest's time in its last report before the end of the last migration.
     moved_t_s: u64,
+    neighbours: Vec<Self>,
 }
 
 /// A migration that was requested.
@@ -161,11 +163,15 @@ impl<'a> Vm<'a> {
             log: GuestLog::default(),
             console,
             moved_t_s: 0,
+            neighbours: Vec::new(),
         };
         vm.await_state("running", |state| state == Some(VmState::Running))?;
         let limit = workload.scaled(BOOT_TIMEOUT);
         vm.log
             .await_some(&mut vm.console, "the guest to work", limit, |log| log.up)?;
+        vm.neighbours = neighbours::boot(&workload, |neighbour, host| {
+            Self::boot(cluster, neighbour, &format!("n{host}-{name}"), host)
+        })?;
         Ok(vm)
     }
 
@@ -233,6 +239,7 @@ impl<'a> Vm<'a> {
         });
         self.catch_up()?;
         let before = self.log.await_baseline(&mut self.console, &self.workload)?;
+        let requested = neighbours::count_reports(&mut self.neighbours)?;
         drop(memory);
         let wire_before = self.cluster.bytes_sent_by_host(from)?;
         // Only a folder of the next epoch is the target's: an earlier visit to that host left others.
@@ -250,10 +257,12 @@ impl<'a> Vm<'a> {
             }
         };
         let usage = meter.stop()?;
+        let moved = neighbours::count_reports(&mut self.neighbours)?;
         let receipt = self.await_receipt(&started)?;
         let samples = started.watch.map(Watch::stop).transpose()?.unwrap_or_default();
         let wire_bytes = self.cluster.bytes_sent_by_host(from)? - wire_before;
         let impact = self.log.await_impact(&mut self.console, &self.workload, before)?;
+        let lost = neighbours::await_lost(&mut self.neighbours, &requested, &moved)?;
         Ok(Run {
             measures: Some(Measures {
                 total_ms: millis(total),
@@ -268,6 +277,7 @@ impl<'a> Vm<'a> {
             cpu_less_vcpus_s: Some(usage.cpu_less_vcpus_s),
             extra_mib: Some(usage.extra_mib),
             writes: Some(impact.into()),
+            neighbours: Losses::of(&lost, from, millis(total)),
             rounds: Some(u64::from(receipt.rounds)),
             forecast,
             receipt: Some(details(&receipt)),
@@ -452,7 +462,7 @@ impl<'a> Vm<'a> {
             })
     }
 
-    /// Deletes the VM and waits until it is gone.
+    /// Deletes the VM and its neighbours, and waits until they are gone.
     pub fn end(self) -> Result<()> {
         self.cluster.client.delete_vm(&self.name).map_err(to_error)?;
         self.await_state("gone", |state| state.is_none())?;
@@ -461,7 +471,7 @@ impl<'a> Vm<'a> {
             let deleted = self.cluster.client.delete_volume(&self.name, true);
             deleted.map_err(to_error)?;
         }
-        Ok(())
+        self.neighbours.into_iter().try_for_each(Self::end)
     }
 }
 

@@ -27,6 +27,7 @@ use tempfile::{NamedTempFile, TempDir};
 use crate::configuration::Configuration;
 use crate::guest::{Feed, Guest, GuestLog};
 use crate::meter::{Meter, Usage};
+use crate::neighbours::{self, Losses};
 use crate::peer::Peer;
 use crate::qmp::Qmp;
 use crate::result::{Measures, Run, Sample, millis};
@@ -143,6 +144,7 @@ pub struct Vm<'a> {
     /// Number of target processes that were started.
     targets: u16,
     log: GuestLog,
+    neighbours: Vec<Self>,
 }
 
 /// A migration whose target runs.
@@ -186,6 +188,7 @@ impl<'a> Vm<'a> {
             machine,
             targets: 0,
             log,
+            neighbours: neighbours::boot(&workload, |neighbour, host| Self::boot(launcher, neighbour, host))?,
         })
     }
 
@@ -201,9 +204,11 @@ impl<'a> Vm<'a> {
         let memory = prefault::touch_memory(workload.moved_mib())?;
         self.catch_up()?;
         let before = self.log.await_baseline(&mut self.process.console, &workload)?;
+        let requested = neighbours::count_reports(&mut self.neighbours)?;
         drop(memory);
         let wire_before = cluster.bytes_sent_by_host(from)?;
         let moved = self.migrate(configuration, workload.scaled(MOVE_TIMEOUT))?;
+        let ended = neighbours::count_reports(&mut self.neighbours)?;
         let status = self.await_end()?;
         let wire_bytes = cluster.bytes_sent_by_host(from)? - wire_before;
         self.catch_up()?;
@@ -212,6 +217,7 @@ impl<'a> Vm<'a> {
         let impact = self
             .log
             .await_impact(&mut self.process.console, &workload, before)?;
+        let lost = neighbours::await_lost(&mut self.neighbours, &requested, &ended)?;
         let number = |value: &Value| {
             value
                 .as_f64()
@@ -230,6 +236,7 @@ impl<'a> Vm<'a> {
             wire_bytes: Some(wire_bytes),
             cpu_less_vcpus_s: Some(moved.usage.cpu_less_vcpus_s),
             writes: Some(impact.into()),
+            neighbours: Losses::of(&lost, from, millis(moved.total)),
             rounds: status["ram"]["dirty-sync-count"].as_u64(),
             samples: moved.samples,
             ..Run::new(pair, configuration.side)

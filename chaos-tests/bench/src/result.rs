@@ -7,6 +7,7 @@ use serde_json::Value;
 
 use crate::forecast::Forecast;
 use crate::guest::GuestImpact;
+use crate::neighbours::Losses;
 use crate::work::WorkLost;
 
 /// Milliseconds, with their fraction.
@@ -102,6 +103,9 @@ pub struct Run {
     /// How the guest's writes suffered.
     #[serde(flatten)]
     pub writes: Option<Writes>,
+    /// The work that other guests lost, if the workload has any.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub neighbours: Option<Losses>,
     /// A copy's rate, into fresh memory.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub mib_per_s: Option<f64>,
@@ -155,6 +159,7 @@ impl Run {
             extra_mib: None,
             rounds: None,
             writes: None,
+            neighbours: None,
             mib_per_s: None,
             reused_mib_per_s: None,
             cancel: None,

@@ -34,6 +34,7 @@ pub fn render(report: &Report) -> String {
         paragraphs.push(workloads(report));
         paragraphs.push(spreads(report));
     }
+    paragraphs.extend(neighbours(report));
     paragraphs.extend(encryption(report));
     paragraphs.extend(comparisons(report));
     paragraphs.extend(notes(report));
@@ -185,6 +186,47 @@ fn spread_row(summary: &Summary, side: Side) -> Option<Vec<String>> {
         cell(|run| Some(run.wire_bytes? as f64 / 1_048_576.0), 0),
         cell(|run| run.mib_per_s.or(run.throughput()), 0),
     ])
+}
+
+/// A row for each side of each workload that has neighbours.
+fn neighbours(report: &Report) -> Option<String> {
+    let mut table = with_header([
+        "workload",
+        "side",
+        "total ms",
+        "migrating guest saw ms",
+        "lost on source ms",
+        "% of total",
+        "lost on target ms",
+        "% of total",
+    ]);
+    for summary in &report.workloads {
+        let sides = [Side::Ours, Side::Baseline, Side::Qemu];
+        table.add_rows(sides.into_iter().filter_map(|side| neighbours_row(summary, side)));
+    }
+    (!table.is_empty()).then(|| format!("{table}\n\nThe work that a busy guest on each host lost."))
+}
+
+/// `None` if the side has no run with neighbours.
+fn neighbours_row(summary: &Summary, side: Side) -> Option<Vec<String>> {
+    let is_counted = |run: &&Run| run.side == side && run.neighbours.is_some();
+    let runs: Vec<&Run> = summary.runs.iter().filter(is_counted).collect();
+    let cell = |part: fn(&Run) -> Option<f64>| {
+        let values: Vec<f64> = runs.iter().copied().filter_map(part).collect();
+        spread(&values, 0)
+    };
+    (!runs.is_empty()).then(|| {
+        vec![
+            summary.name.to_owned(),
+            side_name(side),
+            cell(|run| Some(run.measures?.total_ms)),
+            cell(|run| Some(run.measures?.guest_gap_ms)),
+            cell(|run| Some(run.neighbours?.source.work.measured_ms)),
+            cell(|run| Some(run.neighbours?.source.percent)),
+            cell(|run| Some(run.neighbours?.target.work.measured_ms)),
+            cell(|run| Some(run.neighbours?.target.percent)),
+        ]
+    })
 }
 
 /// The median, the lowest and the highest of `values`.

@@ -77,6 +77,10 @@ pub struct Workload {
     pub raced: bool,
     /// Another guest of ours that takes QEMU's turns.
     pub reference: Option<&'static Workload>,
+    /// Whether a [`NEIGHBOUR`] runs on each host.
+    pub neighbours: bool,
+    /// An earlier workload whose configuration of QEMU is used without trials, if that workload has run.
+    pub peer_of: Option<&'static str>,
     /// Whether it is run when none is named.
     pub by_default: bool,
 }
@@ -153,7 +157,19 @@ pub const PLAIN: Workload = Workload {
     upgrade: false,
     raced: true,
     reference: None,
+    neighbours: false,
+    peer_of: None,
     by_default: true,
+};
+
+/// A guest that stays on its host while another one migrates.
+pub const NEIGHBOUR: Workload = Workload {
+    name: "neighbour",
+    about: "1 MiB written flat out",
+    memory_mib: 64,
+    parameters: "own=16M hot=1M rate=max",
+    populated_mib: 16,
+    ..PLAIN
 };
 
 const HANDOVER: Workload = Workload {
@@ -245,6 +261,19 @@ const DATABASE: Workload = Workload {
     ..CACHE
 };
 
+const SMOKE: Workload = Workload {
+    name: "smoke",
+    about: "a small guest that shows in seconds that the benchmark itself works",
+    memory_mib: 64,
+    parameters: "own=16M hot=4M rate=2000",
+    activity: Activity::Paced,
+    populated_mib: 16,
+    moves: 1,
+    sweep: false,
+    by_default: false,
+    ..PLAIN
+};
+
 /// `workload` under another name over links of this many Mbit/s.
 const fn limited(name: &'static str, mbit_s: u32, workload: Workload) -> Workload {
     Workload {
@@ -256,7 +285,7 @@ const fn limited(name: &'static str, mbit_s: u32, workload: Workload) -> Workloa
 }
 
 /// All of them, in the order in which they are run.
-pub const ALL: [Workload; 23] = [
+pub const ALL: [Workload; 25] = [
     IDLE,
     Workload {
         name: "idle-plaintext",
@@ -314,6 +343,12 @@ pub const ALL: [Workload; 23] = [
         activity: Activity::FlatOut,
         ..limited("busy-1g", 1000, CACHE)
     },
+    Workload {
+        about: "cache-1g beside a guest on each host that writes flat out",
+        neighbours: true,
+        peer_of: Some("cache-1g"),
+        ..limited("neighbours-1g", 1000, CACHE)
+    },
     limited("cache-2500m", 2500, CACHE),
     limited("database-2500m", 2500, DATABASE),
     CACHE,
@@ -352,18 +387,7 @@ pub const ALL: [Workload; 23] = [
     },
     SPARSE,
     DISTANT,
-    Workload {
-        name: "smoke",
-        about: "a small guest that shows in seconds that the benchmark itself works",
-        memory_mib: 64,
-        parameters: "own=16M hot=4M rate=2000",
-        activity: Activity::Paced,
-        populated_mib: 16,
-        moves: 1,
-        sweep: false,
-        by_default: false,
-        ..PLAIN
-    },
+    SMOKE,
     Workload {
         name: "smoke-hot",
         about: "smoke with a guest that writes flat out, unencrypted on both sides",
@@ -374,6 +398,12 @@ pub const ALL: [Workload; 23] = [
         sweep: false,
         by_default: false,
         ..PLAIN
+    },
+    Workload {
+        name: "smoke-neighbours",
+        about: "smoke beside a guest on each host that writes flat out",
+        neighbours: true,
+        ..SMOKE
     },
 ];
 
@@ -420,6 +450,7 @@ mod tests {
                 "cache-1g",
                 "database-1g",
                 "busy-1g",
+                "neighbours-1g",
                 "cache-2500m",
                 "database-2500m",
                 "cache",

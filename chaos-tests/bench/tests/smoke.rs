@@ -158,6 +158,30 @@ fn busy_guest_gives_lost_work_and_forecasts() {
 }
 
 #[test]
+fn neighbours_of_both_sides_give_their_lost_work() {
+    let Some(done) = bench(&[
+        "migration",
+        "--only=smoke-neighbours",
+        "--pairs=1",
+        "--peer=plain",
+    ]) else {
+        return;
+    };
+    let runs = done.json["workloads"][0]["runs"].as_array().unwrap();
+    for side in ["ours", "qemu"] {
+        let run = runs.iter().find(|run| run["side"] == side).unwrap();
+        for host in ["source", "target"] {
+            let loss = &run["neighbours"][host];
+            assert!(
+                loss["measured_ms"].is_f64() && loss["percent"].is_f64(),
+                "{run:#}"
+            );
+        }
+    }
+    assert!(done.table.contains("lost on target ms"), "{}", done.table);
+}
+
+#[test]
 fn tail_gives_percentiles_and_receipts() {
     let Some(done) = bench(&["migration", "--only=none", "--tail=4", "--tail-workload=smoke"]) else {
         return;

@@ -4,6 +4,7 @@
 //! The guests report free pages, as Drover's do. Huge pages that are empty in the end are left out of an image, because
 //! neither side sends them.
 
+use std::collections::BTreeSet;
 use std::fs::{self, File};
 use std::io::Write;
 use std::path::{Path, PathBuf};
@@ -17,8 +18,6 @@ use tempfile::TempDir;
 
 use crate::{POLL_INTERVAL, interrupt};
 
-/// The images, by the names that `workload.sh` knows.
-const NAMES: [&str; 3] = ["idle", "cache", "database"];
 /// The memory of the guests that are imaged.
 pub const MEMORY_MIB: u64 = 512;
 const HUGE_PAGE_BYTES: usize = 2 << 20;
@@ -27,15 +26,20 @@ const DONE: &str = "the workload is done";
 /// The slowest workload takes five minutes on a processor of 2.5 GHz.
 const WORKLOAD_TIMEOUT: Duration = Duration::from_secs(1_800);
 
-/// The file of an image. All that are missing are made first, which takes about ten minutes.
+/// The file of an image, which is made first if it is missing.
 pub fn get(name: &str) -> Result<PathBuf> {
+    Ok(make([name])?.join(name))
+}
+
+/// Makes the missing ones among these images, and returns the folder of all. `workload.sh` knows their names. Each takes minutes.
+pub fn make<'a>(names: impl IntoIterator<Item = &'a str>) -> Result<PathBuf> {
     let cache = cache_dir()?;
     let folder = cache.join("memory-images");
-    let missing: Vec<&str> = NAMES
+    let missing: Vec<&str> = BTreeSet::from_iter(names)
         .into_iter()
         .filter(|name| !folder.join(name).exists())
         .collect();
-    if missing.contains(&name) {
+    if !missing.is_empty() {
         eprintln!(
             "making the memory images {} in {}",
             missing.join(", "),
@@ -53,7 +57,7 @@ pub fn get(name: &str) -> Result<PathBuf> {
             fs::rename(staged, folder.join(name)).context("storing the image")?;
         }
     }
-    Ok(folder.join(name))
+    Ok(folder)
 }
 
 /// Boots the disk in `scratch` with a workload, and returns the file of the memory once the guest is off.
