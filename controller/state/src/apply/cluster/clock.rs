@@ -199,6 +199,9 @@ impl State {
                 &mut vm.next_start_ms,
             ];
             times.into_iter().for_each(&mut visit);
+            if vm.shutdown_withdrawn_ms != 0 {
+                visit(&mut vm.shutdown_withdrawn_ms);
+            }
         });
         self.hosts.update_all(|host| {
             let mut times = vec![&mut host.registered_ms, &mut host.changed_ms];

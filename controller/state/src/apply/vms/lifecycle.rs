@@ -664,6 +664,7 @@ impl Tx<'_> {
         vm.autostart_once = false;
         (vm.shutdown, vm.shutdowns, vm.force_after_ms) = (0, 0, 0);
         vm.handed_over_shutdown = 0;
+        vm.shutdown_withdrawn_ms = 0;
         vm.restarting = false;
         vm.seed = None;
         vm.run_boot_once = 0;

@@ -18,7 +18,6 @@ use crate::apply::{Applied, Tx, reason};
 use crate::conflicts::{Intent, check_free};
 use crate::event_kind;
 use crate::fields::invalid;
-use crate::levels::WITHDRAWN_SHUTDOWNS;
 use crate::limits::WITHDRAWN_SHUTDOWN_MS;
 use crate::reasons::stored;
 use crate::scheduling::placement::check_next_run;
@@ -68,28 +67,26 @@ impl Tx<'_> {
         self.end_run(name);
     }
 
-    /// Whether a power-off of the guest would count as its answer to a withdrawn shutdown. The time runs from the VM's last
-    /// change, which is the withdrawal or a later one.
+    /// Whether a power-off of the guest would count as its answer to a withdrawn shutdown.
     pub(super) fn may_obey_withdrawn_shutdown(&self, name: &str) -> bool {
         let may_obey = |vm: &Vm| {
             vm.desired_running
-                && vm.shutdowns != 0
                 && vm.shutdown == 0
-                && self.now_ms.saturating_sub(vm.changed_ms) < WITHDRAWN_SHUTDOWN_MS
+                && vm.shutdown_withdrawn_ms != 0
+                && self.now_ms.saturating_sub(vm.shutdown_withdrawn_ms) < WITHDRAWN_SHUTDOWN_MS
         };
         // During a cluster shutdown, the VM waits for its end anyway.
-        self.state.feature_level >= WITHDRAWN_SHUTDOWNS
-            && self.state.shutdown().is_none()
-            && self.state.vm(name).is_some_and(may_obey)
+        self.state.shutdown().is_none() && self.state.vm(name).is_some_and(may_obey)
     }
 }
 
-/// Withdraws the VM's pending shutdown, if it has one. Only from [`WITHDRAWN_SHUTDOWNS`] on.
+/// Withdraws the VM's pending shutdown, if it has one. Only from [`crate::levels::WITHDRAWN_SHUTDOWNS`] on.
 pub(crate) fn withdraw_shutdown(vm: &mut Vm, now_ms: u64) {
     if vm.shutdown != 0 {
         // The request of an adopted run has not been counted.
         vm.shutdowns = vm.shutdowns.max(vm.shutdown);
         (vm.shutdown, vm.force_after_ms, vm.changed_ms) = (0, 0, now_ms);
+        vm.shutdown_withdrawn_ms = now_ms;
     }
 }
 

@@ -137,6 +137,20 @@ fn guest_that_powers_off_long_after_a_withdrawal_stays_off() {
 }
 
 #[test]
+fn later_change_does_not_extend_the_time_after_a_withdrawal() {
+    let mut c = after(WITHDRAWN_SHUTDOWNS, by_user());
+    c.ok(start("vm1"));
+    let withdrawn_ms = c.vm("vm1").changed_ms;
+    c.now_ms += 31 * MINUTE_MS;
+    for state in [VmState::Paused, VmState::Running] {
+        c.ok(report("host1", "vm1", 1, state));
+    }
+    assert!(c.vm("vm1").changed_ms > withdrawn_ms + 30 * MINUTE_MS);
+    c.ok(powers_off());
+    assert!(stays_off(&c));
+}
+
+#[test]
 fn vm_that_is_forced_off_on_its_host_after_a_withdrawal_stays_off() {
     let mut c = after(WITHDRAWN_SHUTDOWNS, by_user());
     c.ok(start("vm1"));
