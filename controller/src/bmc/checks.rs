@@ -15,7 +15,7 @@ use tokio::time::{Instant, sleep, timeout};
 
 use super::driver::{Bmc, BmcError, Power};
 use super::leader::Leader;
-use super::logins::{REJECTED, RETRY_DELAY, Refusals};
+use super::logins::{RETRY_DELAY, Refusals};
 
 const INTERVAL: Duration = Duration::from_secs(3600);
 /// Interval between checks of a BMC whose last check failed, or that does not match its host.
@@ -150,6 +150,7 @@ async fn check_and_record(leader: Arc<Leader>, name: String) {
     }
     let is_new = note.problem != bmc.check_problem
         || note.login_rejected != bmc.login_rejected
+        || note.refusal_unconfirmed != bmc.refusal_unconfirmed
         || note.system.is_some();
     if is_new && let Err(fault) = consensus.propose_as_leader(Kind::NoteBmcCheck(note)).await {
         tracing::info!(host = name, %fault, "the result of a BMC's check was not recorded");
@@ -174,6 +175,7 @@ fn note_of(
         // The first refusal may be spurious.
         return NoteBmcCheck {
             problem: bmc.check_problem.clone(),
+            refusal_unconfirmed: true,
             ..access.note(None, true)
         };
     }
@@ -185,13 +187,18 @@ fn note_of(
         problem.is_some_and(|why| why.code == Code::HostUp.as_str()) && (is_refused || !is_running);
     let code = if misreports { Code::HostUp } else { Code::BmcFailed };
     let problem = match result {
-        Err(BmcError::LoginRejected(message)) => Some(ApiError::new(code, format!("{REJECTED}{message}"))),
+        Err(BmcError::LoginRejected(message)) => {
+            Some(ApiError::new(code, format!("the login fails: {message}")))
+        }
         result if misreports || result == Err(BmcError::MisreportsOff) => {
             Some(ApiError::new(Code::HostUp, BmcError::MisreportsOff.to_string()))
         }
         result => result.err().map(ApiError::from),
     };
-    access.note(problem, is_refused || stays_rejected)
+    NoteBmcCheck {
+        refusal_unconfirmed: stays_rejected && !is_refused,
+        ..access.note(problem, is_refused || stays_rejected)
+    }
 }
 
 #[cfg(test)]

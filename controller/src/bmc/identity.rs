@@ -52,6 +52,8 @@ impl<'a> Verifier<'a> {
     ) -> Result<(), ApiError> {
         let note = NoteBmcCheck {
             problem: bmc.check_problem,
+            // Only a check confirms a refusal.
+            refusal_unconfirmed: login_rejected,
             system,
             ..self.access.note(None, login_rejected)
         };

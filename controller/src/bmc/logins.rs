@@ -25,9 +25,6 @@ const RECHECK_DELAY: Duration = Duration::from_secs(20 * 60);
 /// Number of refusals that end a power order. VMs without storage fencing wait meanwhile.
 const REFUSALS_MAX: u32 = 3;
 
-/// Begins the message of a check's problem if the login is rejected. The error code is the same for other problems.
-pub(super) const REJECTED: &str = "the login fails: ";
-
 /// The refused logins of one leader's term, by checks and by power orders.
 #[derive(Debug)]
 pub(super) struct Refusals {
@@ -71,8 +68,7 @@ impl Refusals {
 }
 
 fn is_rejected(bmc: &Bmc) -> bool {
-    let problem = bmc.check_problem.as_ref();
-    bmc.login_rejected && problem.is_some_and(|why| why.message.starts_with(REJECTED))
+    bmc.login_rejected && !bmc.refusal_unconfirmed
 }
 
 /// Number of refusals that end a power order. No failover waits for retries of a password that has probably changed.
@@ -100,18 +96,16 @@ mod tests {
     fn new_leader_waits_after_a_recorded_refusal() {
         let began = Instant::now();
         let refusals = Refusals::new(began);
-        let problem = |message: &str| Reason {
-            message: message.to_owned(),
-            ..Reason::default()
-        };
-        for (check_problem, check_delay, most) in [
-            (None, RETRY_DELAY, REFUSALS_MAX),
-            (Some(problem("no route")), RETRY_DELAY, REFUSALS_MAX),
-            (Some(problem(REJECTED)), RECHECK_DELAY, 1),
-        ] {
+        for (refusal_unconfirmed, check_delay, most) in
+            [(true, RETRY_DELAY, REFUSALS_MAX), (false, RECHECK_DELAY, 1)]
+        {
             let bmc = Bmc {
                 login_rejected: true,
-                check_problem,
+                refusal_unconfirmed,
+                check_problem: Some(Reason {
+                    message: "any wording".to_owned(),
+                    ..Reason::default()
+                }),
                 ..Bmc::default()
             };
             assert_eq!(refusals.next_login("host1", &bmc), began + RETRY_DELAY);

@@ -29,6 +29,7 @@ impl BmcAccess {
             login_digest: self.digest(),
             problem: problem.map(|problem| bounded(&problem.into())),
             login_rejected,
+            refusal_unconfirmed: false,
             system: None,
         }
     }
@@ -57,6 +58,7 @@ impl Tx<'_> {
         };
         let problem = note.problem.as_ref().map(bounded);
         let was_rejected = std::mem::replace(&mut bmc.login_rejected, note.login_rejected);
+        bmc.refusal_unconfirmed = note.refusal_unconfirmed;
         let works_again = retries && was_rejected && !note.login_rejected && problem.is_none();
         // A login that works again has the same effect on a failed switch-off as one that is set again.
         let repeats_switch_off = works_again && bmc.switching_off_ms == 0 && bmc.problem.take().is_some();
