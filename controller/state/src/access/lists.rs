@@ -6,14 +6,8 @@ use drover_proto::v1::{AuditRecord, JoinToken, ListAuditRequest, ListAuditRespon
 use crate::audit::concerns;
 use crate::fields::{invalid, quoted};
 use crate::limits::AUDIT_PAGE_MAX;
+use crate::requests::subjects::{KINDS, SINGLE_SUBJECTS};
 use crate::state::State;
-
-/// The kinds in the subjects of events, operations and audit records. The last include those of silences and revocations.
-const KINDS: &str = "backup-policy, backup-store, backups, bmc, ceph, cluster, controller, firewall, host, image, key, \
-    maintenance, migration, monitor, network, notify, operation, osd, pool, publication, quota, rack, revocation, room, \
-    silence, snapshot, store, token, trash, user, vm, volume, zone";
-/// The subjects of audit records that have no name, because the cluster has only one such object.
-const SINGLE_SUBJECTS: &str = "ca, cluster, maintenance, policy, settings, shutdown, witnesses";
 
 impl State {
     /// One user, with the hash of its password.
@@ -152,6 +146,28 @@ mod tests {
             }
         }
         assert!(check_audit_filter("policy").is_ok() && check_subject_filter("policy").is_err());
+    }
+
+    #[test]
+    #[cfg(debug_assertions)]
+    #[should_panic(expected = "add the kind")]
+    fn storing_a_subject_of_an_unlisted_kind_fails_a_test() {
+        crate::requests::subjects::debug_assert_filterable("gadget/one");
+    }
+
+    #[test]
+    fn subjects_of_all_commands_can_be_filtered() {
+        macro_rules! subjects {
+            ($($variant:ident $field:ident,)*) => {
+                [$(drover_proto::v1::command::Kind::$variant(Default::default()).subject(),)*]
+            };
+        }
+        let subjects = drover_proto::command_kinds!(subjects);
+        for subject in subjects {
+            // The names in default commands are empty.
+            let subject = subject.replace('/', "/name");
+            assert_eq!(check_audit_filter(&subject), Ok(()));
+        }
     }
 
     #[test]

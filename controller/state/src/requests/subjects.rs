@@ -1,4 +1,4 @@
-//! The name and subject of each command, for the audit log, and for `if_match`.
+//! The name and subject of each command, for the audit log and for `if_match`, and the kinds of all subjects.
 
 use drover_proto::v1::NoteAction;
 use drover_proto::v1::command::Kind;
@@ -8,6 +8,25 @@ use crate::fields;
 use crate::levels::BACKUP_TITLES;
 use crate::state::State;
 use crate::vms::uuid;
+
+/// The kinds in the subjects of events, operations and audit records. The last include those of silences and revocations.
+pub(crate) const KINDS: &str = "backup-policy, backup-store, backups, bmc, ceph, cluster, controller, firewall, host, image, key, \
+    maintenance, migration, monitor, network, notify, operation, osd, pool, publication, quota, rack, revocation, room, \
+    silence, snapshot, store, token, trash, user, vm, volume, zone";
+/// The subjects of audit records that have no name, because the cluster has only one such object.
+pub(crate) const SINGLE_SUBJECTS: &str = "ca, cluster, maintenance, policy, settings, shutdown, witnesses";
+
+/// Panics in tests and in the simulator if the filters would refuse the kind of a subject that is being stored.
+pub(crate) fn debug_assert_filterable(subject: &str) {
+    let (list, kind) = match subject.split_once('/') {
+        Some((kind, _)) => (KINDS, kind),
+        None => (SINGLE_SUBJECTS, subject),
+    };
+    debug_assert!(
+        subject.is_empty() || list.split(", ").any(|known| known == kind),
+        "add the kind of {subject:?} to KINDS or SINGLE_SUBJECTS"
+    );
+}
 
 /// The command's name, and its subject as in events: `("StartVm", "vm/web")`. Without a subject it is about the whole
 /// cluster. Both come from state.proto, except for the cases here.

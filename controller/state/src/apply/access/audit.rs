@@ -8,7 +8,7 @@ use crate::apply::{Applied, Effect, Tx, bounded};
 use crate::fields::truncate;
 use crate::levels::ACCESS;
 use crate::limits::{AUDIT_MAX, AUDIT_TEXT_BYTES_MAX, HOSTS_MAX};
-use crate::requests::subjects::{action_and_subject, vm_of_backups};
+use crate::requests::subjects::{action_and_subject, debug_assert_filterable, vm_of_backups};
 
 /// The prefix of `Command.caller` for users, as opposed to reconcilers, hosts and controllers.
 const USER: &str = "user/";
@@ -75,6 +75,13 @@ impl Tx<'_> {
             }),
             changes,
         };
+        // A silence and a refused request may name any subject.
+        if record.error.is_none() && !matches!(kind, Kind::SetSilence(_) | Kind::DeleteSilences(_)) {
+            debug_assert_filterable(&record.subject);
+        }
+        for change in record.changes.iter().flat_map(|list| &list.fields) {
+            debug_assert_filterable(&change.subject);
+        }
         self.state.audit.push(record.seq, record.clone(), AUDIT_MAX);
         self.effects.push(Effect::Audit(record));
     }

@@ -7,6 +7,7 @@ use drover_proto::v1::command::Kind;
 use drover_proto::v1::{CommandResponse, OperationVm, Reason, StepState, StoredOperation, StoredStep, Vm};
 use drover_proto::{ApiError, Code};
 
+use crate::requests::subjects::debug_assert_filterable;
 use crate::state::{State, spec_of};
 use crate::vms::uuid::uuid_of;
 
@@ -186,6 +187,7 @@ pub(crate) fn failed(why: Option<&Reason>) -> Status {
 pub(crate) fn add_subject(operation: &mut StoredOperation, kind: &str, name: &str) {
     let subject = format!("{kind}/{name}");
     if !operation.subjects.contains(&subject) {
+        debug_assert_filterable(&subject);
         operation.subjects.push(subject);
     }
 }
