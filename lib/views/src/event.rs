@@ -34,6 +34,7 @@ impl From<v1::Event> for EventView {
             message,
             vm_uuid,
             details: _,
+            volume_uuid: _,
         } = event;
         Self {
             seq,

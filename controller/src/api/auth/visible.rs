@@ -17,8 +17,10 @@ pub(crate) struct Visible<'a> {
     everything: bool,
     /// The caller's name, such as `user/ada`; empty if it is not known.
     user: &'a str,
-    /// The result of [`later_volume_names`], computed at the first event of a volume.
-    volume_names: OnceLock<BTreeMap<u64, Option<String>>>,
+    /// The names of the volumes by UUID, computed at the first event of a renamed or deleted volume.
+    volume_names: OnceLock<BTreeMap<String, String>>,
+    /// The result of [`last_namings`], computed at the first event of a volume that has no UUID in it.
+    namings: OnceLock<BTreeMap<String, u64>>,
 }
 
 impl<'a> Visible<'a> {
@@ -29,6 +31,7 @@ impl<'a> Visible<'a> {
             everything: permissions.may(Role::Viewer, None),
             user: "",
             volume_names: OnceLock::new(),
+            namings: OnceLock::new(),
         }
     }
 
@@ -137,11 +140,21 @@ impl<'a> Visible<'a> {
 
     /// The volume that is the event's subject; `None` if it was deleted, or the subject is not a volume.
     fn volume_of_event(&self, event: &Event) -> Option<&'a Volume> {
-        let then = event.subject.strip_prefix("volume/")?;
-        let names = self.volume_names.get_or_init(|| later_volume_names(self.state));
-        let name = names.get(&event.seq).map_or(Some(then), Option::as_deref)?;
-        let volume = self.state.volume(name)?;
-        (volume.created_ms <= event.time_ms).then_some(volume)
+        let named = self.state.volume(event.subject.strip_prefix("volume/")?);
+        if event.volume_uuid.is_empty() {
+            // Only the name identifies the volume, so the event must not be from before the volume got that name.
+            let volume = named.filter(|volume| volume.created_ms <= event.time_ms)?;
+            let namings = self.namings.get_or_init(|| last_namings(self.state));
+            let named_at = namings.get(&event.subject);
+            return named_at.is_none_or(|seq| *seq <= event.seq).then_some(volume);
+        }
+        let same = named.filter(|volume| self.state.volume_uuid(volume) == event.volume_uuid);
+        same.or_else(|| {
+            let names = self
+                .volume_names
+                .get_or_init(|| self.state.volume_names_by_uuid());
+            self.state.volume(names.get(&event.volume_uuid)?)
+        })
     }
 
     fn has_owner(&self, vm: Option<&Vm>) -> bool {
@@ -149,31 +162,16 @@ impl<'a> Visible<'a> {
     }
 }
 
-/// The present name of an event's volume, by the event's number, if a later rename involves the name in the event. `None`: the
-/// volume was deleted, and another one was renamed to its name.
-///
-/// Events have no ID of their volume, so this follows the events `volume.renamed`, from the newest to the oldest.
-fn later_volume_names(state: &State) -> BTreeMap<u64, Option<String>> {
-    let events: Vec<&Event> = state.events_after(0, usize::MAX).collect();
-    let mut present: BTreeMap<&str, Option<&str>> = BTreeMap::new();
-    let mut names = BTreeMap::new();
-    for event in events.into_iter().rev() {
-        let Some(name) = event.subject.strip_prefix("volume/") else {
-            continue;
-        };
-        // A rename adds an event for the old name and then one for the new name. Both end with "OLD to NEW".
-        if event.kind == "volume.renamed"
-            && let Some((_, new)) = event.message.rsplit_once(" to ")
-            && new != name
-        {
-            let last = present.insert(new, None).unwrap_or(Some(new));
-            present.insert(name, last);
-        }
-        if let Some(last) = present.get(name).copied() {
-            names.insert(event.seq, last.map(str::to_owned));
+/// For each subject, the number of the last event with which another volume may have got its name.
+fn last_namings(state: &State) -> BTreeMap<String, u64> {
+    const KINDS: [&str; 3] = ["volume.created", "volume.renamed", "volume.restored"];
+    let mut namings = BTreeMap::new();
+    for event in state.events_after(0, usize::MAX) {
+        if KINDS.contains(&event.kind.as_str()) {
+            namings.insert(event.subject.clone(), event.seq);
         }
     }
-    names
+    namings
 }
 
 #[cfg(test)]

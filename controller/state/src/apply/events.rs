@@ -7,9 +7,10 @@ use drover_proto::text::Text;
 use drover_proto::v1::Event;
 
 use super::{Effect, Tx};
-use crate::levels::{ID_COUNTER, TYPED_REASONS};
+use crate::levels::{AUDIT_VALUES, ID_COUNTER, TYPED_REASONS};
 use crate::limits::EVENTS_MAX;
 use crate::notifications::EventKind;
+use crate::requests::subjects::debug_assert_filterable;
 use crate::vms::uuid::uuid_of;
 
 impl Tx<'_> {
@@ -22,14 +23,20 @@ impl Tx<'_> {
 
     /// Adds an event of any kind. Only for a kind that the command contains, because every version adds that event.
     pub(super) fn proposed_event(&mut self, kind: &str, subject: String, message: impl Into<Text>) {
+        debug_assert_filterable(&subject);
         let message: Text = message.into();
         let (message, mut details) = message.encode();
         if self.state.feature_level < TYPED_REASONS {
             details = Vec::new();
         }
         let vm = subject.strip_prefix("vm/").and_then(|name| self.state.vm(name));
+        let volume = subject
+            .strip_prefix("volume/")
+            .filter(|_| self.state.feature_level >= AUDIT_VALUES)
+            .and_then(|name| self.state.volume(name));
         let event = Event {
             vm_uuid: vm.map_or("", uuid_of).to_owned(),
+            volume_uuid: volume.map_or_else(String::new, |volume| self.state.volume_uuid(volume)),
             seq: self.state.next_event,
             time_ms: self.now_ms,
             kind: kind.to_owned(),

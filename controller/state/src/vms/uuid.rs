@@ -1,6 +1,8 @@
 //! UUIDs of VMs and volumes: RFC 9562, version 8, from a hash of values that all replicas agree on. They decide which
 //! VM a snapshot, migration or event belongs to.
 
+use std::collections::BTreeMap;
+
 use drover_proto::v1::{Event, Migration, Snapshot, Vm, Volume};
 
 use crate::levels::GUEST_CRASHES;
@@ -102,6 +104,17 @@ impl State {
     pub fn vm_of_event(&self, event: &Event) -> Option<&Vm> {
         self.owner(event.subject.strip_prefix("vm/")?, &event.vm_uuid, event.time_ms)
             .or_else(|| self.vm_with_uuid(&event.vm_uuid))
+    }
+
+    /// The UUID by which events refer to the volume, even if the volume does not store one yet.
+    pub fn volume_uuid(&self, volume: &Volume) -> String {
+        of_volume(self, volume)
+    }
+
+    /// The names of all volumes by [`State::volume_uuid`].
+    pub fn volume_names_by_uuid(&self) -> BTreeMap<String, String> {
+        let entry = |volume: &Volume| (of_volume(self, volume), volume.name.clone());
+        self.volumes.values().map(entry).collect()
     }
 
     fn owner(&self, name: &str, uuid: &str, made_ms: u64) -> Option<&Vm> {

@@ -8,7 +8,7 @@ use drover_proto::text::Messages;
 use drover_proto::v1::command::Kind;
 use drover_proto::v1::{self, ArgumentKind, Command, PlacementRuleKind, RoleBinding, VmSpec, VmState};
 use drover_state::access::Permissions;
-use drover_state::levels::{FEATURE_LEVEL, TYPED_REASONS};
+use drover_state::levels::{AUDIT_VALUES, FEATURE_LEVEL, TYPED_REASONS};
 use drover_state::start_queue::{self, Situation};
 use drover_state::{State, admission, epoch_of, host_of, placement, preflight};
 use prost::Message;
@@ -430,8 +430,8 @@ fn other_teams_vm_name_stays_redacted_after_the_name_is_reused() {
 }
 
 /// A cluster with the team's stopped VM `web`, which has the volume `shared1`, and another team's `db` with `shared2`.
-fn stopped_vms_of_two_teams() -> State {
-    let mut state = cluster_at(FEATURE_LEVEL);
+fn stopped_vms_of_two_teams(level: u32) -> State {
+    let mut state = cluster_at(level);
     for (name, team, volume) in [("web", "own", VOLUMES[0]), ("db", SECRET, VOLUMES[1])] {
         let spec = Some(VmSpec {
             labels: vec![format!("team={team}")],
@@ -456,7 +456,7 @@ fn listed_subjects(state: &State, kind: &str, subject: &str) -> Vec<String> {
 
 #[test]
 fn renamed_vm_keeps_its_events_and_gets_none_of_a_namesake() {
-    let mut state = stopped_vms_of_two_teams();
+    let mut state = stopped_vms_of_two_teams(FEATURE_LEVEL);
     for (name, new_name) in [("web", "spare"), ("db", "web"), ("spare", "db")] {
         let rename = v1::RenameVmRequest {
             name: name.into(),
@@ -477,9 +477,9 @@ fn renamed_vm_keeps_its_events_and_gets_none_of_a_namesake() {
     assert!(Visible::new(&state, &team()).has_vm_with("web", uuid));
 }
 
-#[test]
-fn renamed_volume_keeps_its_events_and_gets_none_of_a_namesake() {
-    let mut state = stopped_vms_of_two_teams();
+/// The team's volume has got the name `data`, which another team's volume had before.
+fn after_volume_renames(level: u32) -> State {
+    let mut state = stopped_vms_of_two_teams(level);
     for (name, new_name) in [
         ("shared2", "data"),
         ("data", "other"),
@@ -493,6 +493,24 @@ fn renamed_volume_keeps_its_events_and_gets_none_of_a_namesake() {
         };
         propose(&mut state, Kind::RenameVolume(rename)).unwrap();
     }
+    state
+}
+
+#[test]
+fn volume_events_without_a_uuid_are_shown_only_since_the_last_rename() {
+    let state = after_volume_renames(AUDIT_VALUES - 1);
+    assert_eq!(listed_subjects(&state, "volume.renamed", ""), ["volume/data"]);
+}
+
+#[test]
+fn renamed_volume_keeps_its_events_and_gets_none_of_a_namesake() {
+    // The wording of events must not matter.
+    let encoded = after_volume_renames(FEATURE_LEVEL).encode();
+    let mut stored = v1::StateSnapshot::decode(encoded.as_slice()).unwrap();
+    for event in &mut stored.events {
+        event.message = "reworded".to_owned();
+    }
+    let state = State::decode(&stored.encode_to_vec()).unwrap();
     for subject in ["", "volume/data"] {
         assert_eq!(
             listed_subjects(&state, "volume.renamed", subject),

@@ -153,9 +153,7 @@ impl Tx<'_> {
         };
         let (name, export) = (&volume.name, &volume.export);
         let message = format!("{} created {name} on {export}", self.caller);
-        self.event(event_kind!("volume.created"), format!("volume/{name}"), message);
-        self.state.volumes.insert(name.clone(), volume.clone());
-        Ok(answer(volume))
+        Ok(self.record_volume(event_kind!("volume.created"), volume, message))
     }
 
     /// Looks up a volume. The error refers to the request field `name`.
@@ -279,8 +277,8 @@ impl Tx<'_> {
         volume: Volume,
         message: impl Into<Text>,
     ) -> CommandResponse {
-        self.event(kind, format!("volume/{}", volume.name), message);
         self.state.volumes.insert(volume.name.clone(), volume.clone());
+        self.event(kind, format!("volume/{}", volume.name), message);
         answer(volume)
     }
 

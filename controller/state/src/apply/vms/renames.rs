@@ -7,7 +7,6 @@ use drover_proto::v1::{RenameVmRequest, RenameVolumeRequest, Snapshot, VmRun, Vm
 use drover_proto::{ApiError, Code};
 
 use crate::apply::recovery::conflicts::{has_not_resumed, is_unconfirmed};
-use crate::apply::storage::volumes::answer;
 use crate::apply::{Applied, Tx};
 use crate::conflicts::{Intent, check_free, check_no_operation};
 use crate::event_kind;
@@ -231,13 +230,12 @@ impl Tx<'_> {
         self.rename_in_snapshots(&volume, new);
         set_name(&mut volume, new);
         self.rename_replaced_data(&volume);
+        // Each event is added while the volume has the name in its subject, so that it gets the volume's UUID.
+        let kind = event_kind!("volume.renamed");
+        let message = format!("{} renamed {old} to {new}", self.caller);
+        self.event(kind, format!("volume/{old}"), message.clone());
         self.state.volumes.remove(old);
-        self.state.volumes.insert(new.to_owned(), volume.clone());
-        for name in [old, new] {
-            let message = format!("{} renamed {old} to {new}", self.caller);
-            self.event(event_kind!("volume.renamed"), format!("volume/{name}"), message);
-        }
-        Ok(answer(volume))
+        Ok(self.record_volume(kind, volume, message))
     }
 
     /// Refuses a new name under which a snapshot could not find the volume.
