@@ -4,6 +4,7 @@
 //! the most used memory, and once for those with the most capacity. Drains in progress count as finished.
 
 use std::cmp::Reverse;
+use std::collections::BTreeMap;
 
 use drover_proto::text::Text;
 use drover_proto::v1::{
@@ -67,7 +68,8 @@ fn leaving_and_staying<'a>(state: &'a State, host: &'a str) -> (Vec<&'a Vm>, Vec
     })
 }
 
-fn next_lost_host(state: &State, loss: Loss) -> Option<String> {
+/// `staying` remembers, by host, the memory in MiB of the VMs that would stay with it. It is valid only for this state.
+fn next_lost_host<'a>(state: &'a State, loss: Loss, staying: &mut BTreeMap<&'a str, u64>) -> Option<String> {
     let rank = |(host, usage): &(&Host, Usage), staying_mib: u64| {
         let used = usage.memory_mib.saturating_sub(staying_mib);
         let capacity = capacity_mib(host).saturating_sub(staying_mib);
@@ -86,8 +88,10 @@ fn next_lost_host(state: &State, loss: Loss) -> Option<String> {
             break;
         }
         let name = host_name(host.0);
-        let (_, staying) = leaving_and_staying(state, name);
-        let staying_mib = staying.iter().map(|vm| spec_of(vm).memory_mib).sum();
+        let staying_mib = *staying.entry(name).or_insert_with(|| {
+            let (_, vms) = leaving_and_staying(state, name);
+            vms.iter().map(|vm| spec_of(vm).memory_mib).sum()
+        });
         worst = worst.max(Some((rank(host, staying_mib), name)));
     }
     worst.map(|(_, name)| name.to_owned())
@@ -153,21 +157,31 @@ pub(crate) fn shortage(state: &State) -> Option<Shortage> {
     let mut sizes = state.hosts().filter(|host| is_open(host)).map(capacity_mib);
     let first = sizes.next();
     let sizes_differ = sizes.any(|size| Some(size) != first);
-    let missing = missing_after(state, Loss::Fullest);
-    // Skip the second simulation if it would lose the same hosts.
-    let begins_elsewhere = || next_lost_host(state, Loss::Largest) != next_lost_host(state, Loss::Fullest);
-    if missing.is_none() && (sizes_differ || begins_elsewhere()) {
-        return missing_after(state, Loss::Largest);
+    let mut drained = state.clone();
+    simulate_drains(&mut drained, None);
+    let mut staying = BTreeMap::new();
+    let fullest = next_lost_host(&drained, Loss::Fullest, &mut staying)?;
+    if let Some(missing) = missing_after(&drained, Loss::Fullest, &fullest) {
+        return Some(missing);
     }
-    missing
+    let largest = next_lost_host(&drained, Loss::Largest, &mut staying)?;
+    // Skip the second simulation if it would lose the same hosts.
+    if !sizes_differ && largest == fullest {
+        return None;
+    }
+    missing_after(&drained, Loss::Largest, &largest)
 }
 
-fn missing_after(state: &State, loss: Loss) -> Option<Shortage> {
+/// Simulates the loss of the host `first`, and then of further hosts in the order `loss`.
+fn missing_after(state: &State, loss: Loss, first: &str) -> Option<Shortage> {
     let mut later = state.clone();
-    simulate_drains(&mut later, None);
     let (mut lost, mut left) = (Vec::new(), Vec::new());
-    for _ in 0..tolerated_failures(state) {
-        let Some(largest) = next_lost_host(&later, loss) else {
+    for failure in 0..tolerated_failures(state) {
+        let next = match failure {
+            0 => Some(first.to_owned()),
+            _ => next_lost_host(&later, loss, &mut BTreeMap::new()),
+        };
+        let Some(largest) = next else {
             break;
         };
         if let Some(host) = later.hosts.get_mut(&largest) {

@@ -1,7 +1,10 @@
 //! Tests that the work for a change does not grow with the cluster. It is counted in woken topics and visited entries, not timed.
 
 use drover_proto::v1::command::Kind;
-use drover_proto::v1::{Command, HostSpec, MigrationPhase, RaiseFeatureLevel, VmState};
+use drover_proto::v1::{
+    Command, CreateVm, HostCapacity, HostSpec, MigrationPhase, RaiseFeatureLevel, RestartPolicy, VmState,
+};
+use drover_state::admission::missing_capacity;
 use drover_state::levels::FEATURE_LEVEL;
 use drover_state::{Effect, HostView, Topic, apply, desired, grants, into_result, rows_visited};
 
@@ -101,6 +104,41 @@ fn cost_of_a_change_does_not_grow_with_ten_times_the_hosts() {
         assert!(visited > 0, "entries are counted only with debug assertions");
         assert_eq!(work(&mut large, kind.clone()), (topics, visited), "{kind:?}");
     }
+}
+
+#[test]
+fn capacity_check_reads_vms_that_stay_with_their_hosts_once() {
+    let mut c = Cluster::new();
+    let hosts: Vec<String> = (0..10).map(|number| format!("h{number}")).collect();
+    for host in &hosts {
+        c.ok(Kind::RegisterHost(HostSpec {
+            name: host.clone(),
+            capacity: Some(HostCapacity {
+                cpus: 64,
+                memory_mib: 65_536,
+            }),
+            ..host_spec("host1")
+        }));
+        for number in 0..40 {
+            let name = format!("{host}-vm{number}");
+            let mut spec = vm_spec(&name);
+            spec.set_restart(RestartPolicy::Never);
+            let spec = Some(spec);
+            c.ok(Kind::CreateVm(CreateVm { spec, start: true }));
+            c.run(&name, host);
+        }
+    }
+    let before = rows_visited();
+    let vms = hosts.iter().flat_map(|host| c.state.vms_on(host));
+    assert_eq!(vms.count(), 400);
+    let one_pass = rows_visited() - before;
+    let before = rows_visited();
+    assert_eq!(missing_capacity(&c.state), None);
+    let visited = rows_visited() - before;
+    assert!(
+        visited < 2 * one_pass,
+        "{visited} entries; one pass reads {one_pass}"
+    );
 }
 
 #[test]
