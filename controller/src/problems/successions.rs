@@ -86,15 +86,10 @@ pub(super) struct Harm {
 impl Harm {
     /// The present name of `subject`, which differs after a VM was renamed.
     fn present_subject(&self, state: &State, subject: &str) -> String {
-        vm_with_uuid(state, &self.vm_uuid).map_or_else(|| subject.to_owned(), vm_subject)
+        state
+            .vm_with_uuid(&self.vm_uuid)
+            .map_or_else(|| subject.to_owned(), vm_subject)
     }
-}
-
-fn vm_with_uuid<'a>(state: &'a State, uuid: &str) -> Option<&'a Vm> {
-    if uuid.is_empty() {
-        return None;
-    }
-    state.vm_with_uuid(uuid)
 }
 
 fn vm_subject(vm: &Vm) -> String {
@@ -180,7 +175,7 @@ pub(super) fn add_from_events(state: &State, open: &mut Open, starts: &mut Start
         };
     }
     for (kind, event, since_ms) in unresolved.into_values() {
-        if vm_with_uuid(state, &event.vm_uuid).is_some() || state.vm_of_event(event).is_some() {
+        if state.vm_of_event(event).is_some() {
             let harm = Harm {
                 is_critical: true,
                 vm_uuid: event.vm_uuid.clone(),
