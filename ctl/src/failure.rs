@@ -169,7 +169,7 @@ impl fmt::Display for CliError {
 /// The exit code that a refusal with `code` ends in.
 pub fn exit_for(code: Code) -> Exit {
     match code {
-        Code::InvalidArgument | Code::RequestIdReused => Exit::Usage,
+        Code::InvalidArgument | Code::RequestIdReused | Code::NoDryRun => Exit::Usage,
         _ if code.grpc() == tonic::Code::NotFound => Exit::NotFound,
         Code::VmExists
         | Code::UserExists
@@ -254,6 +254,7 @@ mod tests {
     #[test]
     fn every_refusal_has_the_documented_exit_code() {
         assert_eq!(exit_for(Code::InvalidArgument), Exit::Usage);
+        assert_eq!(exit_for(Code::NoDryRun), Exit::Usage);
         assert_eq!(exit_for(Code::ImageNotFound), Exit::NotFound);
         assert_eq!(exit_for(Code::SameHost), Exit::Refused);
         assert_eq!(exit_for(Code::ClusterShutdown), Exit::Refused);

@@ -169,7 +169,7 @@ impl Shared {
 /// The error for a request that has no dry run.
 pub(crate) fn no_dry_run(what: &str) -> ApiError {
     let message = format!("{what} has no dry run; nothing was changed");
-    ApiError::new(Code::InvalidArgument, message)
+    ApiError::new(Code::NoDryRun, message)
 }
 
 /// Removes the secret of a new token, which would never become valid.

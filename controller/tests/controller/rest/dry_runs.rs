@@ -135,7 +135,7 @@ async fn only_the_described_routes_have_a_dry_run() {
                 .await;
             let has_one = operation["description"].to_string().contains("Dry run: ");
             assert_eq!(
-                !reply.text.contains("has no dry run"),
+                !reply.text.contains("no_dry_run"),
                 has_one,
                 "{method} {path}: {reply:?}"
             );
@@ -156,15 +156,16 @@ async fn dry_run_needs_the_role_returns_no_secret_and_contacts_nobody() {
     assert_eq!([&token["text"], &token["token"]["description"]], ["", "ci"]);
     let export = json!({"name": "far", "export": "nbd://127.0.0.1:1/disk"});
     let refused = admin.post("/dry-run/volumes", export).await;
-    assert!(refused.text.contains("has no dry run"), "{refused:?}");
+    assert_eq!(refused.refusal(400).0, "no_dry_run");
     let viewer = Http::with_role(&cluster, 0, Role::Viewer).await;
     let denied = viewer.post("/dry-run/hosts/host1/cordon", Value::Null).await;
     assert_eq!(denied.refusal(403).0, "denied");
 
-    for (method, request, field) in [
-        ("StepDown", v1::StepDownRequest::default().to_wire(), "method"),
-        ("DryRun", Vec::new(), "method"),
-        ("StopVm", vec![0xff], "request"),
+    let step_down = v1::StepDownRequest::default().to_wire();
+    for (method, request, code, field) in [
+        ("StepDown", step_down, Code::NoDryRun, "method"),
+        ("DryRun", Vec::new(), Code::NoDryRun, "method"),
+        ("StopVm", vec![0xff], Code::InvalidArgument, "request"),
     ] {
         let method = method.to_owned();
         let refusal = fault(
@@ -172,10 +173,7 @@ async fn dry_run_needs_the_role_returns_no_secret_and_contacts_nobody() {
                 .dry_run(v1::DryRunRequest { method, request })
                 .await,
         );
-        assert_eq!(
-            (refusal.code, refusal.field.as_str()),
-            (Code::InvalidArgument, field)
-        );
+        assert_eq!((refusal.code, refusal.field.as_str()), (code, field));
     }
 }
 

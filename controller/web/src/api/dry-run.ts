@@ -106,7 +106,7 @@ function merge(all: SideEffect[], effect: SideEffect): void {
 
 /** Whether the controller or its leader is too old, or the change must ask an outside system. */
 function hasNoDryRun(error: ApiError): boolean {
-  return error.code === "route_not_found" || needsUpgrade(error) || error.message.includes(" has no dry run");
+  return error.code === "no_dry_run" || error.code === "route_not_found" || needsUpgrade(error);
 }
 
 /** Whether the cluster would refuse the change itself. A proxy's own errors have the code `internal`. */

@@ -84,7 +84,7 @@ test("without a usable dry run, a dialog claims nothing and works", async ({ pag
   const replies = [
     (route: Route) => refusal(route, 404, "route_not_found"),
     (route: Route) => refusal(route, 409, "protocol_version"),
-    (route: Route) => refusal(route, 400, "invalid_argument", "this has no dry run; nothing was changed"),
+    (route: Route) => refusal(route, 400, "no_dry_run"),
     // An older feature level lists neither changes nor side effects.
     (route: Route) => answer(route, { dry_run: { ...ACCEPTED.dry_run, unchanged: false } }),
   ];
