@@ -219,3 +219,24 @@ fn fate(from: MachineId, to: MachineId, channel: Channel, is_call: bool) -> Fate
 fn retransmit_interval() -> Duration {
     random::millis(RETRANSMIT_MS.0, RETRANSMIT_MS.1)
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn closed_port_stops_calls_to_its_machine_but_not_answers() {
+        let (open, closed) = (MachineId(0), MachineId(1));
+        let addrs = [format!("10.0.0.1:{WITNESS_PORT}")];
+        let both_ways = || {
+            let ways = [(open, closed), (closed, open)];
+            ways.map(|(caller, callee)| reaches(Topic::Hear, caller, callee, &addrs))
+        };
+        for (effect, expected) in [(Effect::CutCalls, [false, true]), (Effect::Cut, [false, false])] {
+            let fault = impair_only(Scope::WitnessPorts, &[open], &[closed], effect);
+            assert_eq!(both_ways(), expected, "{effect:?}");
+            drop(fault);
+            assert_eq!(both_ways(), [true, true], "{effect:?}");
+        }
+    }
+}
