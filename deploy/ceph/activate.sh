@@ -25,7 +25,22 @@ learn_monitors() {
   done
 }
 
-# Prints the file or the partitions of the OSD. Names of disks can change with each boot.
+# Succeeds if standard input begins with the OSD's label.
+has_label() {
+  head -c 60 | grep -qaxF "$uuid"
+}
+
+# Prints a line that is equal for all paths to the partition with the sysfs folder $1.
+# A USB disk has only one path, and cheap adapters give all disks the same WWID.
+identify() {
+  case $(realpath "$1") in
+    */usb[0-9]*) wwid= ;;
+    *) wwid=$(cd "${1%/*}" && cat wwid device/wwid loop/backing_file 2> /dev/null | tr -cd '[:graph:]') ;;
+  esac
+  echo "${wwid:-$1}:$(cat "$1/size")"
+}
+
+# Prints the file or the partitions of the OSD, each through its first readable path. Names of disks can change with each boot.
 # blkid is not used: it reads every device, and omits a partition in which guests' data looks like a second signature.
 find_devices() {
   file=/var/lib/ceph/drover/$uuid.img
@@ -33,7 +48,17 @@ find_devices() {
   for start in $(grep -lsx 2048 /sys/block/*/*/start); do
     partition=/dev/$(basename "${start%/start}" | tr '!' /)
     case $partition in /dev/nbd* | /dev/rbd*) continue ;; esac
-    head -c 60 "$partition" 2> /dev/null | grep -qaxF "$uuid" && echo "$partition"
+    # Ceph cannot open a partition of a disk that multipath holds.
+    grep -qs ^mpath- "${start%/*/start}"/holders/*/dm/uuid && continue
+    has_label 2> /dev/null < "$partition" && echo "$(identify "${start%/start}") $partition"
+  done | sort -s -u -k 1,1 | cut -d ' ' -f 2 | paste -s -d ' '
+}
+
+# Prints a path of the OSD's disk if multipath holds it. Multipath deletes the partitions of its paths.
+find_held_path() {
+  for holder in $(grep -ls ^mpath- /sys/block/*/holders/*/dm/uuid); do
+    disk=/dev/$(basename "${holder%/holders/*}")
+    dd if="$disk" bs=4096 skip=256 count=1 2> /dev/null | has_label && echo "$disk" && return
   done
 }
 
@@ -52,7 +77,13 @@ is_removed() {
 }
 
 no_disk() {
-  echo "osd.$id needs exactly one readable partition with the UUID $uuid; found: ${device:-none}" >&2
+  if [ -n "$device" ]; then
+    echo "osd.$id has several partitions with the UUID $uuid, and no WWID shows that they are one: $device; disconnect all but the current one"
+  elif held=$(find_held_path) && [ -n "$held" ]; then
+    echo "osd.$id cannot open its disk, because multipath has taken $held; \`ctl ceph join $held\` says how to release it"
+  else
+    echo "osd.$id finds no readable partition with the UUID $uuid"
+  fi >&2
   exit 255
 }
 

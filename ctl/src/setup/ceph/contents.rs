@@ -34,10 +34,22 @@ pub struct Contents {
 
 impl Contents {
     pub fn marks(&self) -> io::Result<Marks> {
+        Ok(Marks::parse(&self.head()?, self.sector_bytes))
+    }
+
+    fn head(&self) -> io::Result<Vec<u8>> {
         let mut memory = Vec::new();
         let head = aligned(&mut memory, self.size_bytes.min(MIB + LABEL_BYTES));
         self.file.read_exact_at(head, 0)?;
-        Ok(Marks::parse(head, self.sector_bytes))
+        Ok(head.to_vec())
+    }
+
+    /// Whether the first bytes prove that `other` is another disk. They prove nothing if they change meanwhile.
+    pub fn differs_from(&self, other: &Self) -> bool {
+        match (self.head(), other.head(), self.head()) {
+            (Ok(before), Ok(others), Ok(after)) => before == after && before != others,
+            _ => false,
+        }
     }
 
     /// The whole disk, or all but its partition table.
@@ -225,6 +237,16 @@ mod tests {
             assert!(size_bytes - end < size_bytes / 256);
             assert_eq!(total, 64 * MIB);
         }
+    }
+
+    #[test]
+    fn only_readable_and_unequal_contents_tell_disks_apart() {
+        let ((_first_file, first), (_second_file, second)) = (disk(2 * MIB), disk(2 * MIB));
+        assert!(!first.differs_from(&second));
+        second.file.write_all_at(&[1], MIB).unwrap();
+        assert!(first.differs_from(&second));
+        second.file.set_len(0).unwrap();
+        assert!(!first.differs_from(&second));
     }
 
     #[test]

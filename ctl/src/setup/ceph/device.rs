@@ -143,6 +143,9 @@ impl Device {
 
     /// Writes nothing. After [`Verdict::Format`] a disk is claimed, and no data was found that must be kept.
     pub fn check(&mut self, setup: &Setup, map: Option<&[Osd]>) -> Result<Verdict> {
+        if let Some(disk) = &self.disk {
+            disk.check_no_multipath()?;
+        }
         let present: Vec<String> = Self::marked().into_iter().map(|(uuid, _)| uuid).collect();
         let verdict = self.judge(setup, map, &present)?;
         let Verdict::Format { uuid, data } = &verdict else {

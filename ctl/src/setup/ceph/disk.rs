@@ -1,5 +1,7 @@
 //! A block device. It stays open from its first check until its OSD runs, so its name cannot pass to another disk.
 
+mod paths;
+
 use std::fs::{self, File};
 use std::io::{self, ErrorKind, Seek, SeekFrom};
 use std::os::fd::AsRawFd;
@@ -18,6 +20,7 @@ use crate::setup::files::failed;
 use crate::setup::machine::unfit;
 use crate::wait::WaitStatus;
 
+const SYS_BLOCK: &str = "/sys/block";
 /// The start of an OSD's partition as sysfs shows it, in units of 512 bytes.
 const PARTITION_START: &str = "2048";
 /// Devices that may hang, and that belong to guests.
@@ -35,6 +38,8 @@ pub struct Disk {
     sys: PathBuf,
     /// The exclusive descriptor. It is read-only, because udev rereads the partitions of a disk that was open for writing.
     claim: Option<File>,
+    /// The other devices that may lead to this disk. They are claimed with it.
+    other_paths: Vec<Disk>,
 }
 
 impl Disk {
@@ -68,17 +73,18 @@ impl Disk {
             path: path.to_owned(),
             sys,
             claim: None,
+            other_paths: Vec::new(),
         })
     }
 
-    /// The paths of this host's disks whose only partition starts where an OSD's does.
+    /// The paths of this host's disks whose only partition starts where an OSD's does, or whose partitions dm-multipath hides.
     pub fn list() -> Vec<String> {
-        let disks = entries(Path::new("/sys/block"));
-        let paths = disks
+        let disks = entries(Path::new(SYS_BLOCK));
+        let nodes = disks
             .iter()
-            .filter(|sys| only_partition(sys).is_some())
+            .filter(|sys| only_partition(sys).is_some() || paths::multipath_above(sys).is_some())
             .map(|sys| node(sys));
-        paths
+        nodes
             .filter(|path| !REMOTE.into_iter().any(|start| path.starts_with(start)))
             .collect()
     }
@@ -101,32 +107,20 @@ impl Disk {
         sources.into_iter().find_map(read).unwrap_or_default()
     }
 
+    /// Refuses a device of dm-multipath, and each of its paths.
+    pub fn check_no_multipath(&self) -> Result<()> {
+        paths::check_no_multipath(&self.path, &self.sys)
+    }
+
     /// Refuses a disk that is in use or unsuitable. From now on the kernel lets nobody mount it or its partitions.
     pub fn claim(&mut self) -> Result<()> {
+        self.claim_path()?;
+        self.claim_other_paths()?;
         let path = &self.path;
-        let refusal = |cause: &str| {
-            in_use(format!(
-                "{path} {cause}; release it first, or choose another disk"
-            ))
-        };
-        let mut devices = partitions(&self.sys);
-        devices.push(self.sys.clone());
-        if let Some(cause) = holders::find(&devices) {
-            return Err(refusal(&cause));
-        }
         if attribute(&self.sys, "ro") == "1" {
             return Err(CliError::usage(format!(
                 "{path} is read-only; choose another disk"
             )));
-        }
-        if self.claim.is_none() {
-            let claim = self
-                .reopen(false, OFlag::O_EXCL)
-                .map_err(|error| match error.kind() {
-                    ErrorKind::ResourceBusy => refusal("is held by swap, a file system or a program"),
-                    _ => CliError::io(path, &error),
-                })?;
-            self.claim = Some(claim);
         }
         if matches!(attribute(&self.sys, "ext_range").as_str(), "" | "1") {
             return Err(CliError::usage(format!(
@@ -138,6 +132,40 @@ impl Disk {
             return Err(CliError::usage(format!(
                 "{path} has sectors of {sector_bytes} bytes, expected 512 or 4096; choose another disk"
             )));
+        }
+        Ok(())
+    }
+
+    fn claim_path(&mut self) -> Result<()> {
+        let path = &self.path;
+        check_unused(path, &self.sys)?;
+        if self.claim.is_none() {
+            let claim = self
+                .reopen(false, OFlag::O_EXCL)
+                .map_err(|error| match error.kind() {
+                    ErrorKind::ResourceBusy => busy(path, "is held by swap, a file system or a program"),
+                    _ => CliError::io(path, &error),
+                })?;
+            self.claim = Some(claim);
+        }
+        Ok(())
+    }
+
+    /// The kernel takes each path for a disk of its own, so a claim of one does not notice a mount through another.
+    fn claim_other_paths(&mut self) -> Result<()> {
+        self.other_paths.clear();
+        for sys in paths::with_same_id(&self.sys, Path::new(SYS_BLOCK)) {
+            let name = format!("{}, which is also {},", self.path, node(&sys));
+            match Self::open(&node(&sys)) {
+                Ok(other) if self.contents.differs_from(&other.contents) => {}
+                Ok(mut other) => {
+                    other.path = name;
+                    other.claim_path()?;
+                    self.other_paths.push(other);
+                }
+                // The path is offline.
+                Err(_) => check_unused(&name, &sys)?,
+            }
         }
         Ok(())
     }
@@ -159,6 +187,17 @@ impl Disk {
         let _inherited = tools::share(claim)?;
         self.contents.file = self.reopen(true, OFlag::empty()).map_err(failed(&self.path))?;
         self.lock()?;
+        self.forget_partitions()?;
+        self.other_paths.iter().try_for_each(Self::forget_partitions)?;
+        self.contents.overwrite(&self.path, uuid)?;
+        for other in &self.other_paths {
+            // This fails for an offline path, and for another blank disk with the same ID.
+            let _ = tools::run(&["partx", "--update", &node(&other.sys)]);
+        }
+        Ok(())
+    }
+
+    fn forget_partitions(&self) -> Result<()> {
         if !partitions(&self.sys).is_empty() {
             // This changes only the kernel's list, and fails while any program has a partition open.
             let disk = node(&self.sys);
@@ -173,7 +212,7 @@ impl Disk {
                 .followed_by(&cause));
             }
         }
-        self.contents.overwrite(&self.path, uuid)
+        Ok(())
     }
 
     /// Keeps udev from opening and recreating partitions until [`Self::release`]. See systemd's "Locking Block Device Access".
@@ -191,6 +230,7 @@ impl Disk {
 
     /// Gives the OSD's partition to the user `ceph`. Returns its path, and a descriptor that keeps udev from recreating it.
     pub async fn open_partition(&self, setup: &Setup) -> Result<(String, File)> {
+        self.check_no_multipath()?;
         if only_partition(&self.sys).is_none() {
             tools::run(&["partx", "--update", &node(&self.sys)])?;
         }
@@ -218,8 +258,21 @@ impl Disk {
     pub fn release(&mut self) -> Result<()> {
         self.contents.file = self.reopen(false, OFlag::empty()).map_err(failed(&self.path))?;
         self.claim = None;
+        self.other_paths.clear();
         Ok(())
     }
+}
+
+fn check_unused(path: &str, sys: &Path) -> Result<()> {
+    let mut devices = partitions(sys);
+    devices.push(sys.to_owned());
+    holders::find(&devices).map_or(Ok(()), |cause| Err(busy(path, &cause)))
+}
+
+fn busy(path: &str, cause: &str) -> CliError {
+    in_use(format!(
+        "{path} {cause}; release it first, or choose another disk"
+    ))
 }
 
 fn open_direct(path: &str, writes: bool, flags: OFlag) -> io::Result<File> {
