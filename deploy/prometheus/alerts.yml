@@ -140,7 +140,7 @@ groups:
               and on (cluster) subject:drover_problem:unmuted{subject=~"ceph/.+/full"}
             or subject:drover_problem:start_seconds{subject=~"ceph/.+/monitor_near_full"}
               and on (cluster) subject:drover_problem:unmuted{subject=~"ceph/.+/MON_DISK_CRIT"}
-            or subject:drover_problem:start_seconds{subject=~"ceph/.+/(writes_blocked|copies_missing|recovering|near_full|no_room_to_rebuild)"}
+            or subject:drover_problem:start_seconds{subject=~"ceph/.+/(writes_blocked|copies_missing|recovering|near_full|no_room_to_rebuild|unencrypted)"}
               and on (cluster) subject:drover_problem:unmuted{subject=~"ceph/.+/no_manager"}
           ) unless on (cluster, kind, subject) subject:drover_problem:listed
       # When each problem was first seen, or was last planned. `for` would start again with each election or new severity.

@@ -233,6 +233,12 @@ impl Observer {
         let mut call = new_call(state, record, host, pool, CephAction::Observe);
         call.request.questions = questions;
         call.request.with_disks = self.disks_read_at.is_none_or(|at| now >= at + IDLE_INTERVAL);
+        let known = self
+            .last(record)
+            .into_iter()
+            .flat_map(|reading| &reading.map.osds);
+        let encrypting = known.filter(|osd| osd.encrypts == Some(true));
+        call.request.encrypting_osds = encrypting.map(|osd| osd.uuid.clone()).collect();
         call
     }
 

@@ -421,13 +421,8 @@ pub(super) fn of_services(record: &CephCluster, reading: &Reading) -> Vec<CephPr
             "see `systemctl status 'ceph-mgr@*'` on the monitors' hosts",
         ));
     }
-    if let Some(check) = find_check(reading, "MON_CLOCK_SKEW") {
-        problems.push(warning(
-            "clocks",
-            check.message.as_str(),
-            "run `timedatectl set-ntp true` on the monitors' hosts",
-        ));
-    }
+    problems.extend(of_clocks(reading));
+    problems.extend(of_plaintext(record, reading));
     if let Some(check) = find_check(reading, "MON_DISK_LOW") {
         problems.push(warning(
             "monitor_near_full",
@@ -480,28 +475,70 @@ pub(super) fn of_services(record: &CephCluster, reading: &Reading) -> Vec<CephPr
     problems
 }
 
+fn of_clocks(reading: &Reading) -> Option<CephProblem> {
+    let remedy = "run `timedatectl set-ntp true` on the monitors' hosts";
+    let describe = |(name, ms): (&str, u32)| {
+        format!(
+            "the clock of mon.{name} differs from the others by {:.1} s",
+            f64::from(ms) / 1e3
+        )
+    };
+    let wrong: Vec<String> = reading.wrong_clocks().into_iter().map(describe).collect();
+    if wrong.is_empty() {
+        return find_check(reading, "MON_CLOCK_SKEW")
+            .map(|check| warning("clocks", check.message.as_str(), remedy));
+    }
+    let message = format!(
+        "{}; from 0.6 s on, monitors hold requests, and failovers wait",
+        wrong.join(", and ")
+    );
+    Some(error("clocks", message, remedy))
+}
+
+/// Only OSDs matter here, because Ceph's defaults already encrypt the connections to monitors and managers.
+fn of_plaintext(record: &CephCluster, reading: &Reading) -> Option<CephProblem> {
+    let accepts_plaintext = |daemon: &&CephDaemon| {
+        reading
+            .osd(&daemon.id)
+            .is_some_and(|osd| osd.encrypts == Some(false))
+    };
+    let place = |daemon: &CephDaemon| match daemon.host.is_empty() {
+        true => daemon.name(),
+        false => daemon.host.clone(),
+    };
+    let places: BTreeSet<String> = record.osds().filter(accepts_plaintext).map(place).collect();
+    (!places.is_empty()).then(|| {
+        warning(
+            "unencrypted",
+            format!("guests' data crosses the network unencrypted to the disks of {}", Vec::from_iter(places).join(", ")),
+            "run `ctl maintenance run --update`, which reboots one host at a time; if this lasts, see docs/runbooks/ceph.md#connections-are-not-encrypted",
+        )
+    })
+}
+
 fn find_check<'a>(reading: &'a Reading, code: &str) -> Option<&'a CephProblem> {
     reading.map.checks.iter().find(|check| check.code == code)
 }
 
 /// Ceph's own health checks, except those that `known` problems or Drover's flags explain.
-pub(super) fn other_checks(reading: &Reading, known: &[CephProblem]) -> Vec<CephProblem> {
+pub(super) fn other_checks(
+    record: &CephCluster,
+    reading: &Reading,
+    known: &[CephProblem],
+) -> Vec<CephProblem> {
     let is_explained = |code: &str| match code {
+        // Debian 13's managers cannot load their Python modules, and the managed Ceph needs none.
+        "MGR_MODULE_DEPENDENCY" => record.managed,
         "OSD_FLAGS" => !reading.map.nodown.is_empty() || reading.map.osds.iter().any(|osd| osd.noout),
         _ => EXPLAINED
             .iter()
             .any(|(check, by)| *check == code && known.iter().any(|problem| problem.code == *by)),
     };
     let convert = |check: &CephProblem| {
-        let remedy = match check.code.as_str() {
-            "OSD_SCRUB_ERRORS" | "PG_DAMAGED" => {
-                "repair the damaged copies, as in docs/runbooks/ceph.md#scrub-errors"
-            }
-            _ => "see `ceph health detail`",
-        };
+        let remedy = remedy_for_check(check);
         // Drover uses none of the managers' modules.
         match check.severity() == CephHealth::Error && !check.code.starts_with("MGR_MODULE_") {
-            true => error(&check.code, check.message.as_str(), remedy),
+            true => error(&check.code, check.message.as_str(), &remedy),
             false => warning(&check.code, check.message.as_str(), remedy),
         }
     };
@@ -512,4 +549,20 @@ pub(super) fn other_checks(reading: &Reading, known: &[CephProblem]) -> Vec<Ceph
         .filter(|check| !is_explained(&check.code))
         .map(convert)
         .collect()
+}
+
+fn remedy_for_check(check: &CephProblem) -> String {
+    // Such as "all OSDs are running reef or later but require_osd_release < reef".
+    let release = check.message.rsplit_once("require_osd_release < ");
+    match (check.code.as_str(), release) {
+        ("OSD_SCRUB_ERRORS" | "PG_DAMAGED", _) => {
+            "repair the damaged copies, as in docs/runbooks/ceph.md#scrub-errors".to_owned()
+        }
+        ("OSD_UPGRADE_FINISHED", Some((_, name))) if name.bytes().all(|byte| byte.is_ascii_lowercase()) => {
+            format!(
+                "when all storage hosts are upgraded, run `ceph osd require-osd-release {name}` on one of them"
+            )
+        }
+        _ => "see `ceph health detail`".to_owned(),
+    }
 }

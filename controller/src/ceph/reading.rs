@@ -22,6 +22,9 @@ const DEFAULT_GRACE: Duration = Duration::from_secs(20);
 const GRACE_MAX: Duration = Duration::from_secs(600);
 /// Ceph's managers can answer from old statistics for ten seconds after the heartbeat grace.
 const STATISTICS_DELAY: Duration = Duration::from_secs(11);
+/// Maximum distance of a monitor's clock from the median, in ms. With the managed Ceph's lease of 1.5 s, a monitor holds
+/// requests at times when it is 600 ms ahead of the leading one, and always when it is 1.5 s ahead.
+const CLOCK_SKEW_MS_MAX: u32 = 300;
 
 #[derive(Clone, Debug)]
 pub(crate) struct Reading {
@@ -68,6 +71,9 @@ impl Reading {
             if before.down_at != osd.down_at || (before.up && !osd.up) {
                 newly_down.push(osd.uuid.clone());
             }
+            // Only a restart changes the setting. The problem lasts until the restarted OSD is known to encrypt.
+            let still_holds = |encrypts: &bool| !encrypts || before.down_at == osd.down_at;
+            osd.encrypts = osd.encrypts.or(before.encrypts.filter(still_holds));
             if !request.with_disks {
                 (osd.size_bytes, osd.used_bytes) = (before.size_bytes, before.used_bytes);
                 osd.placement_groups = before.placement_groups;
@@ -169,16 +175,36 @@ impl Reading {
             })
     }
 
-    /// Whether the monitors have a quorum once `removed` have left the map, and while `stopped` do not run.
+    /// The monitors whose clocks are wrong, each with its distance from the median in ms. Ceph measures from the leading
+    /// monitor, whose own clock may be the wrong one.
+    pub(super) fn wrong_clocks(&self) -> Vec<(&str, u32)> {
+        let members = self.map.monitors.iter().filter(|monitor| monitor.in_quorum);
+        let mut skews: Vec<(i32, &str)> = members
+            .filter_map(|monitor| Some((monitor.clock_skew_ms?, monitor.name.as_str())))
+            .collect();
+        skews.sort_unstable();
+        let median = skews
+            .get(skews.len().saturating_sub(1) / 2)
+            .map_or(0, |(skew, _)| *skew);
+        let distances = skews
+            .into_iter()
+            .map(|(skew, name)| (name, skew.abs_diff(median)));
+        distances.filter(|(_, ms)| *ms > CLOCK_SKEW_MS_MAX).collect()
+    }
+
+    /// Whether the monitors have a quorum once `removed` have left the map, and while `stopped` do not run. A monitor with
+    /// a wrong clock does not count.
     pub(super) fn has_quorum_without(&self, removed: &[&str], stopped: &[&str]) -> bool {
         let rest = self
             .map
             .monitors
             .iter()
             .filter(|monitor| !removed.contains(&monitor.name.as_str()));
+        let mut unusable = stopped.to_vec();
+        unusable.extend(self.wrong_clocks().into_iter().map(|(name, _)| name));
         let working = rest
             .clone()
-            .filter(|monitor| monitor.in_quorum && !stopped.contains(&monitor.name.as_str()));
+            .filter(|monitor| monitor.in_quorum && !unusable.contains(&monitor.name.as_str()));
         working.count() * 2 > rest.count()
     }
 

@@ -48,7 +48,7 @@ pub(super) fn of_cluster(
             problems.extend(problems::of_lost_hosts(state, record, reading));
             problems.extend(problems::of_data(record, reading));
             problems.extend(problems::of_services(record, reading));
-            let others = problems::other_checks(reading, &problems);
+            let others = problems::other_checks(record, reading, &problems);
             problems.extend(others);
             problems
                 .iter()

@@ -43,6 +43,15 @@ pub(super) fn judge(record: &CephCluster, reading: &Reading, host: &str) -> Verd
     stopped.extend(leaving().map(|monitor| monitor.id.as_str()));
     if reading.map.monitors.iter().any(is_own_and_up) && !reading.has_quorum_without(&[], &stopped) {
         let lack = format!("the monitors have no quorum without {host}");
+        if let Some((name, _)) = reading
+            .wrong_clocks()
+            .into_iter()
+            .find(|(name, _)| !own.contains(name))
+        {
+            return Verdict::No(format!(
+                "the clock of mon.{name} is wrong; correct it, because {lack}"
+            ));
+        }
         let down =
             down_elsewhere(record, reading, host).find(|daemon| !daemon.is_osd() && !daemon.is_leaving());
         let leaving = leaving().find(|monitor| reading.has_quorum_without(&[monitor.id.as_str()], &own));

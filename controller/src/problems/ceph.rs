@@ -43,7 +43,7 @@ const ESCALATIONS: [(&[&str], &str); 4] = [
         "full",
     ),
     (&["monitor_near_full"], "MON_DISK_CRIT"),
-    // Only a manager has the statistics.
+    // Only a manager has the statistics and the OSDs' settings.
     (
         &[
             "writes_blocked",
@@ -51,6 +51,7 @@ const ESCALATIONS: [(&[&str], &str); 4] = [
             "recovering",
             "near_full",
             "no_room_to_rebuild",
+            "unencrypted",
         ],
         "no_manager",
     ),

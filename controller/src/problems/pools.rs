@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use drover_proto::v1::PoolStatus;
+use drover_proto::v1::{CephHealth, CephStatus, PoolStatus};
 use drover_state::State;
 
 use super::causes::Causes;
@@ -56,7 +56,7 @@ pub(super) fn find(
             unknown.insert(subject(pool));
         }
         found.extend(nearly_full(pool, reports, causes));
-        found.extend(unusable(state, pool, reports));
+        found.extend(unusable(state, &sources.ceph, pool, reports));
     }
     let specs = causes.losses.values().filter_map(|loss| loss.host.spec.as_ref());
     let pools = specs.flat_map(|spec| spec.pools.iter().chain(&spec.configured_pools));
@@ -89,12 +89,31 @@ fn nearly_full(pool: &str, reports: &[(&str, &PoolStatus)], causes: &Causes<'_>)
     })
 }
 
-fn unusable(state: &State, pool: &str, reports: &[(&str, &PoolStatus)]) -> Option<Finding> {
+fn unusable(
+    state: &State,
+    cephs: &CephStatus,
+    pool: &str,
+    reports: &[(&str, &PoolStatus)],
+) -> Option<Finding> {
     let failing = || reports.iter().filter(|(_, status)| !status.problem.is_empty());
     let (first, status) = failing().next()?;
     let hosts: Vec<String> = failing().map(|(host, _)| (*host).to_owned()).collect();
     let title = format!("Pool {pool} is unusable on {}", listed(&hosts));
-    let finding = Finding::new(&kinds::POOL_UNUSABLE, &subject(pool), title);
+    let mut finding = Finding::new(&kinds::POOL_UNUSABLE, &subject(pool), title);
+    let mut working = (cephs.clusters.iter())
+        .filter(|ceph| ceph.managed && matches!(ceph.health(), CephHealth::Ok | CephHealth::Warning));
+    let ceph = working.find(|ceph| ceph.pools.iter().any(|name| name == pool));
+    // While other hosts use the pool, the cause is not in Ceph.
+    if let Some(ceph) = ceph.filter(|_| hosts.len() < reports.len()) {
+        let network = match ceph.network.as_str() {
+            "" => "the storage hosts".to_owned(),
+            network => format!("Ceph's network {network}"),
+        };
+        finding = finding.remedy(format!(
+            "check that {} can reach {network} at TCP ports 3300 and 6800 to 7300, and has the package librbd1",
+            listed(&hosts)
+        ));
+    }
     let origin = match hosts.iter().all(|host| has_outage(state, host)) {
         true => Origin::Problem(reference(&kinds::HOST_OUTAGE, &host_subject(first))),
         false => Origin::Hosts(hosts),

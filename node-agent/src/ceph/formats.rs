@@ -179,15 +179,54 @@ struct Monitor {
 }
 
 impl MonitorMap {
-    pub(super) fn monitors(&self, status: &Status) -> Vec<CephMonitor> {
+    pub(super) fn monitors(&self, status: &Status, clocks: &Clocks) -> Vec<CephMonitor> {
         let describe = |monitor: &Monitor| CephMonitor {
             name: printable(&monitor.name),
             address: ip_text(monitor.public_addrs.ip()),
             in_quorum: status.quorum_names.contains(&monitor.name),
+            clock_skew_ms: (clocks.time_skew_status.get(&monitor.name))
+                .map(|clock| (clock.skew * 1e3) as i32),
         };
         let mut monitors: Vec<CephMonitor> = self.mons.iter().map(describe).collect();
         monitors.sort_by(|one, other| one.name.cmp(&other.name));
         monitors
+    }
+}
+
+/// `ceph time-sync-status`
+#[derive(Default, Deserialize)]
+pub(super) struct Clocks {
+    /// By monitor. Ceph omits it until the first measurement after an election.
+    #[serde(default)]
+    time_skew_status: BTreeMap<String, Clock>,
+}
+
+#[derive(Deserialize)]
+struct Clock {
+    /// Seconds ahead of the leading monitor.
+    skew: f64,
+}
+
+/// `ceph config show`: the settings of a running daemon that do not have their defaults.
+#[derive(Default, Deserialize)]
+pub(super) struct RunningSettings(Vec<Setting>);
+
+#[derive(Deserialize)]
+struct Setting {
+    name: String,
+    value: String,
+}
+
+impl RunningSettings {
+    /// Whether an OSD accepts only encrypted connections, from clients and from other OSDs. `None`: it has not reported
+    /// its settings to this manager yet.
+    pub(super) fn encrypts(&self) -> Option<bool> {
+        let is_secure = |name: &str| {
+            self.0
+                .iter()
+                .any(|setting| setting.name == name && setting.value == "secure")
+        };
+        (!self.0.is_empty()).then(|| is_secure("ms_service_mode") && is_secure("ms_cluster_mode"))
     }
 }
 

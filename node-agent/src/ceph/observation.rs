@@ -13,7 +13,8 @@ use serde_json::{Value, json};
 
 use super::commands::{Commands, Failure, ids};
 use super::formats::{
-    DestroyReport, DiskUsages, ManagerMap, Metadata, MonitorMap, OsdMap, Status, printable,
+    Clocks, DestroyReport, DiskUsages, ManagerMap, Metadata, MonitorMap, OsdMap, RunningSettings, Status,
+    printable,
 };
 
 /// Sends commands that an observation can do without, until one of them times out or the time is over.
@@ -58,10 +59,14 @@ pub(super) fn observe(
         optional("monitor", true),
         optional("manager", status.has_manager()),
     );
-    // A pool's key may not list the managers, and Ceph would log each attempt.
-    let managers: ManagerMap = match request.pool.is_empty() {
-        true => monitor.read("mgr dump", json!({})).unwrap_or_default(),
-        false => ManagerMap::default(),
+    // A pool's key may not list the managers, and Ceph would log each attempt. Another Ceph also has its own timers.
+    let is_managed = request.pool.is_empty();
+    let (clocks, managers): (Clocks, ManagerMap) = match is_managed {
+        true => (
+            monitor.read("time-sync-status", json!({})).unwrap_or_default(),
+            monitor.read("mgr dump", json!({})).unwrap_or_default(),
+        ),
+        false => Default::default(),
     };
     let answer = |question: &CephQuestion| {
         let refusal = ask(&manager, &map, question).err();
@@ -77,6 +82,13 @@ pub(super) fn observe(
         metadata.iter().for_each(|entry| entry.add_to(&mut osds));
         let usages: DiskUsages = manager.read("osd df", json!({})).unwrap_or_default();
         usages.add_to(&mut osds);
+        for osd in osds.values_mut() {
+            if is_managed && osd.up && !request.encrypting_osds.contains(&osd.uuid) {
+                let who = json!({"who": format!("osd.{}", osd.number)});
+                let settings: RunningSettings = manager.read("config show", who).unwrap_or_default();
+                osd.encrypts = settings.encrypts();
+            }
+        }
     }
     let has_manager = manager.is_available.get();
     Ok(CephObservation {
@@ -85,7 +97,7 @@ pub(super) fn observe(
         flags: map.flags(),
         nodown: map.nodown(),
         osds: osds.into_values().collect(),
-        monitors: monitor_map.monitors(&status),
+        monitors: monitor_map.monitors(&status, &clocks),
         has_manager,
         managers: managers.names(),
         usage: has_manager.then(|| status.usage()),

@@ -1,5 +1,5 @@
 //! Tests observations and changes with `answers.json`: shortened answers of Debian 12's Ceph 16.2.15 on three hosts. All but
-//! `mgr dump` were recorded while osd.2 was down.
+//! `mgr dump`, `time-sync-status` and `config show` were recorded while osd.2 was down.
 
 use std::cell::RefCell;
 use std::io;
@@ -149,6 +149,7 @@ fn an_observation_describes_a_ceph_with_a_dead_disk() {
         placement_groups: 32,
         device: "/dev/loop0".to_owned(),
         version: "16.2.15".to_owned(),
+        encrypts: Some(false),
         ..CephOsd::default()
     };
     assert_eq!(seen.osds[0], first);
@@ -182,6 +183,64 @@ fn the_status_gives_quorum_unmuted_checks_and_inactive_groups() {
     assert_eq!(severities, [CephHealth::Warning, CephHealth::Error]);
     let usage = seen.usage.unwrap();
     assert_eq!((usage.inactive_groups, usage.recovering_groups), (3, 29));
+}
+
+#[test]
+fn clocks_are_known_only_after_ceph_has_measured_them() {
+    let skews = |ceph: &Recorded| -> Vec<Option<i32>> {
+        let monitors = ceph.observe(&[]).monitors;
+        monitors.iter().map(|monitor| monitor.clock_skew_ms).collect()
+    };
+    let mut ceph = Recorded::new();
+    ceph.output("time-sync-status")["time_skew_status"]["node2"]["skew"] = json!(-1.5);
+    assert_eq!(skews(&ceph), [Some(0), Some(-1_500), None]);
+    *ceph.output("time-sync-status") = json!({"timechecks": {"round": 0}});
+    assert_eq!(skews(&ceph), [None; 3]);
+    assert_eq!(
+        skews(&ceph.with_errno("time-sync-status", libc::EACCES)),
+        [None; 3]
+    );
+}
+
+#[test]
+fn an_osd_encrypts_only_if_it_refuses_plaintext_from_clients_and_osds() {
+    let modes = |service: &str, cluster: &str| {
+        json!([
+            {"name": "ms_service_mode", "value": service},
+            {"name": "ms_cluster_mode", "value": cluster},
+        ])
+    };
+    for (settings, expected) in [
+        (modes("secure", "secure"), Some(true)),
+        (modes("secure crc", "secure"), Some(false)),
+        (modes("secure", "crc"), Some(false)),
+        (json!([]), None),
+    ] {
+        let mut ceph = Recorded::new();
+        *ceph.output("config show") = settings;
+        let found: Vec<Option<bool>> = ceph.observe(&[]).osds.iter().map(|osd| osd.encrypts).collect();
+        assert_eq!(found, [expected, expected, None]);
+    }
+}
+
+#[test]
+fn settings_are_read_only_from_managed_osds_that_may_not_encrypt() {
+    let observe = |pool: &str| {
+        let request = CallCephRequest {
+            pool: pool.to_owned(),
+            with_disks: true,
+            encrypting_osds: uuids(&[0]),
+            ..CallCephRequest::default()
+        };
+        let ceph = Recorded::new();
+        observation::observe(&ceph, &request, Instant::now() + Duration::from_secs(3600)).unwrap();
+        ceph
+    };
+    assert_eq!(observe("").arguments("config show"), json!({"who": "osd.1"}));
+    assert_eq!(
+        observe("ceph1").prefixes(),
+        "status, mon dump, osd dump, osd metadata, osd df"
+    );
 }
 
 #[test]

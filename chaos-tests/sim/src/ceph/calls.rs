@@ -110,10 +110,14 @@ impl Ceph {
     }
 
     fn observe(&self, request: &CallCephRequest) -> CephObservation {
+        let leading = self.monitors().find(|monitor| monitor.is_up);
+        let leading_skew_ms = leading.map_or(0, Daemon::measured_skew_ms);
         let monitor = |monitor: &Daemon| CephMonitor {
             name: monitor.id.clone(),
             address: monitor.machine.ip().to_string(),
             in_quorum: monitor.is_up,
+            clock_skew_ms: (monitor.is_up && request.pool.is_empty())
+                .then(|| monitor.measured_skew_ms() - leading_skew_ms),
         };
         // A pool's key may not list the managers.
         let managers = self.monitors().filter(|one| one.is_up && request.pool.is_empty());

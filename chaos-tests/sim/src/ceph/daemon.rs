@@ -14,6 +14,10 @@ use crate::timeline::note;
 pub const GRACE: Duration = Duration::from_secs(4);
 /// Time after which the managers' answers consider a failure, ms.
 const STALE_MS: (u64, u64) = (7_000, 10_000);
+/// Time after which Ceph has measured a wrong clock (`mon_timecheck_interval`).
+const CLOCK_CHECK_INTERVAL: Duration = Duration::from_secs(5);
+/// How far a wrong clock is ahead, ms. Such a monitor stays in the quorum, but holds all requests.
+const CLOCK_SKEW_MS: i32 = 2_000;
 const START_TIME: Duration = Duration::from_secs(2);
 /// Time for an OSD to catch up, or to hand its data over, ms.
 const RECOVERY_MS: (u64, u64) = (500, 5_000);
@@ -43,6 +47,8 @@ pub struct Daemon {
     /// Whether it really works, and since when that is so.
     pub(super) works: bool,
     pub(super) since: Duration,
+    /// Since when the monitor's clock is wrong. Machines' clocks do not count, because they drift far more than real ones.
+    pub(super) skewed_since: Option<Duration>,
     /// What the map says.
     pub(super) is_up: bool,
     pub(super) is_in: bool,
@@ -74,6 +80,7 @@ impl Daemon {
             faults: 0,
             works: true,
             since: now,
+            skewed_since: None,
             is_up: true,
             is_in: true,
             down_at: 0,
@@ -91,6 +98,23 @@ impl Daemon {
             Some(number) => format!("osd.{number} on {}", self.host),
             None => format!("the monitor on {}", self.host),
         }
+    }
+
+    /// Whether it works, and answers requests.
+    pub(super) fn serves(&self) -> bool {
+        self.works && self.skewed_since.is_none()
+    }
+
+    /// Since when it has been dead or has had a wrong clock.
+    pub(super) fn failed_since(&self) -> Option<Duration> {
+        let dead_since = (!self.works).then_some(self.since);
+        dead_since.into_iter().chain(self.skewed_since).min()
+    }
+
+    /// How far its clock was ahead at Ceph's last measurement, ms.
+    pub(super) fn measured_skew_ms(&self) -> i32 {
+        let is_measured = |since: Duration| kernel::now() >= since + CLOCK_CHECK_INTERVAL;
+        i32::from(self.skewed_since.is_some_and(is_measured)) * CLOCK_SKEW_MS
     }
 
     /// Follows its machine and its faults. `epoch` is that of the map.

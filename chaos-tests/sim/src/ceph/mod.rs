@@ -9,4 +9,4 @@ mod model;
 
 pub use self::calls::{FSID, MAINTENANCE_KEY, call};
 pub use self::daemon::{Daemon, Flag};
-pub use self::model::{Trouble, ceph, run};
+pub use self::model::{Trouble, WrongClock, ceph, run};

@@ -115,7 +115,7 @@ impl Ceph {
 
     /// Whether all daemons work and are in use, and no monitor or copy is missing.
     pub fn is_healthy(&self) -> bool {
-        (self.daemons.iter()).all(|daemon| daemon.works && daemon.is_complete && daemon.is_in)
+        (self.daemons.iter()).all(|daemon| daemon.serves() && daemon.is_complete && daemon.is_in)
             && self.monitors().count() >= MONITORS
             && self.missing_copies(|_| false) == 0
     }
@@ -124,7 +124,7 @@ impl Ceph {
     pub fn can_spare(&self, host: &str) -> bool {
         let mut others = self.daemons.iter().filter(|daemon| daemon.host != host);
         self.delays == 0
-            && others.all(|daemon| daemon.works && daemon.is_complete)
+            && others.all(|daemon| daemon.serves() && daemon.is_complete)
             && self.is_majority(|monitor| monitor.host != host)
             && self.missing_copies(|osd| osd.host == host) <= 1
     }
@@ -132,7 +132,8 @@ impl Ceph {
     /// The failed daemon because of which writes have depended on `host` from `time` until now, whatever Ceph has noticed.
     pub fn need_for(&self, host: &str, time: Duration) -> Option<String> {
         let is_own = |daemon: &Daemon| daemon.host == host && daemon.works && daemon.since <= time;
-        let has_failed = |daemon: &Daemon| daemon.host != host && !daemon.works && daemon.since <= time;
+        let has_failed =
+            |daemon: &Daemon| daemon.host != host && daemon.failed_since().is_some_and(|since| since <= time);
         let has_copies = self.osds().any(is_own);
         let decides_quorum = self.monitors().any(is_own)
             && !self.is_majority(|monitor| monitor.host != host && !has_failed(monitor));
@@ -145,9 +146,9 @@ impl Ceph {
             .iter()
             .find(|daemon| has_failed(daemon) && matters(daemon))?;
         Some(format!(
-            "{} has been dead since {:.1?}",
+            "{} has been out of service since {:.1?}",
             failed.describe(),
-            failed.since
+            failed.failed_since()?
         ))
     }
 }
@@ -188,6 +189,31 @@ impl Drop for Trouble {
         };
         if let Some(daemon) = model.daemon_mut(id) {
             daemon.faults -= 1;
+        }
+    }
+}
+
+/// A monitor's wrong clock, which lasts until this is dropped.
+#[must_use]
+pub struct WrongClock(String);
+
+impl WrongClock {
+    /// `None` if the monitor does not exist, or a clock is wrong already: two equally wrong clocks would agree.
+    pub fn begin(monitor: &str) -> Option<Self> {
+        let mut model = ceph();
+        if model.monitors().any(|monitor| monitor.skewed_since.is_some()) {
+            return None;
+        }
+        model.daemon_mut(monitor)?.skewed_since = Some(kernel::now());
+        Some(Self(monitor.to_owned()))
+    }
+}
+
+impl Drop for WrongClock {
+    fn drop(&mut self) {
+        let mut model = ceph();
+        if let Some(monitor) = model.daemon_mut(&self.0) {
+            monitor.skewed_since = None;
         }
     }
 }

@@ -2,7 +2,7 @@
 //!
 //! - `one-ceph-permit`: only the permit's holder has a cleared drain.
 //! - `cleared-means-safe`: a storage host's drain needs a clearance, unless it ignores Ceph. It gets none despite a failure from
-//!   before its quiet period, and loses it after a later failure.
+//!   before its quiet period, and loses it after a later failure. A monitor with a wrong clock has failed too.
 //! - `no-forgotten-flag`: each flag of Drover is recorded, and is cleared in the end. The administrator's flags stay.
 //! - `ceph-drains-end`: a drain ends if Ceph can spare the host and no other host is in maintenance. The permit returns.
 

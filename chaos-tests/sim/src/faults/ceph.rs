@@ -12,7 +12,7 @@ use tokio::time::sleep;
 
 use super::aimed::{WAIT_TIME, holds};
 use super::{Fault, power};
-use crate::ceph::{Trouble, ceph};
+use crate::ceph::{Trouble, WrongClock, ceph};
 use crate::checks::GATE_TIME;
 use crate::cluster::{cluster, until};
 use crate::kernel::{lock, random};
@@ -42,6 +42,18 @@ pub(super) async fn dead_daemon(mut fault: Fault) {
         let _trouble = Trouble::dead_daemon(&id);
         fault.duration += random::millis(0, 8_000);
         fault.last(&format!("{name} is dead")).await;
+    }
+}
+
+/// Drover checks the clocks only in the managed Ceph, whose timers it knows.
+pub(super) async fn wrong_clock(mut fault: Fault) {
+    let mut monitors: Vec<_> = ceph().monitors().map(|monitor| monitor.id.clone()).collect();
+    if has_managed_ceph()
+        && let Some(name) = random::take(&mut monitors)
+        && let Some(_clock) = WrongClock::begin(&name)
+    {
+        fault.duration += random::millis(0, 8_000);
+        fault.last(&format!("the clock of mon.{name} is wrong")).await;
     }
 }
 
@@ -100,10 +112,17 @@ async fn reboot(servers: &[Arc<Server>]) {
     sleep(random::millis(1_000, 6_000)).await;
 }
 
-/// A drain begins while Ceph has not noticed a dead disk. The host with that disk is drained later, and must go first.
+/// A drain begins while Ceph has not noticed a dead disk or a monitor's wrong clock. The host with that fault is drained later,
+/// and must go first.
 pub(super) async fn failure_before_gate(fault: Fault) {
     let [healthy, broken, _] = three_hosts();
-    let trouble = kill_disk(&fault, broken);
+    let has_monitor = |server: Node| ceph().monitors().any(|monitor| monitor.host == server.name);
+    let trouble = if has_managed_ceph() && has_monitor(healthy) && has_monitor(broken) && random::chance(30) {
+        fault.begin(&format!("the clock of mon.{} is wrong", broken.name));
+        (None, WrongClock::begin(broken.name))
+    } else {
+        (Some(kill_disk(&fault, broken)), None)
+    };
     drain(healthy.name).await;
     sleep(HEAD_START).await;
     drain(broken.name).await;

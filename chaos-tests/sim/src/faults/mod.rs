@@ -93,6 +93,7 @@ const BACKUP_KINDS: &[Kind] = &[
 const CEPH_KINDS: &[Kind] = &[
     ("dead Ceph daemon", 6, 15, |fault| Box::pin(ceph::dead_daemon(fault))),
     ("slow Ceph", 3, 0, |fault| Box::pin(ceph::delay(fault))),
+    ("wrong clock of a monitor", 2, 0, |fault| Box::pin(ceph::wrong_clock(fault))),
     ("controller crash", 3, 10, |fault| Box::pin(controllers::crash(fault))),
 ];
 /// Runs with Ceph open with these in turn.

@@ -78,6 +78,20 @@ fn a_needed_monitor_or_manager_blocks_the_drain() {
 }
 
 #[test]
+fn a_monitor_with_a_wrong_clock_blocks_only_other_hosts() {
+    // In the second case, the leading monitor is on host2.
+    for skews_ms in [[0, 1_500, 0], [1_500, 0, 1_500]] {
+        let mut world = World::managed();
+        world.set_clocks(skews_ms);
+        world.start_drain("host1");
+        world.run(40);
+        assert_contains(world.obstacle("host1"), "the clock of mon.host2 is wrong");
+        world.start_drain("host2");
+        world.assert_empty_after("host2", 16);
+    }
+}
+
+#[test]
 fn a_drain_and_a_monitors_removal_do_not_wait_for_each_other() {
     for in_quorum in [true, false] {
         let mut world = World::with_host1_drained();

@@ -250,3 +250,82 @@ fn a_flag_that_stops_io_is_an_error() {
         assert_eq!(world.status().health(), health, "{flag}");
     }
 }
+
+#[test]
+fn only_another_ceph_needs_its_managers_modules() {
+    for (mut world, health) in [
+        (World::managed(), CephHealth::Ok),
+        (World::foreign(), CephHealth::Warning),
+    ] {
+        world.map.checks = vec![message!(CephProblem, code: "MGR_MODULE_DEPENDENCY")];
+        world.run(15);
+        assert_eq!(world.status().health(), health);
+    }
+}
+
+#[test]
+fn an_unfinished_upgrade_names_its_last_command() {
+    let mut world = World::managed();
+    let text = "all OSDs are running reef or later but require_osd_release < reef";
+    world.map.checks = vec![message!(CephProblem, code: "OSD_UPGRADE_FINISHED", message: text)];
+    world.run(15);
+    assert_contains(
+        &world.status().problems[0].remedy,
+        "`ceph osd require-osd-release reef`",
+    );
+}
+
+#[test]
+fn a_clock_is_an_error_before_its_monitor_holds_requests() {
+    let mut world = World::managed();
+    world.map.checks = vec![message!(CephProblem, code: "MON_CLOCK_SKEW")];
+    world.set_clocks([0, 300, -300]);
+    world.run(15);
+    assert_eq!(world.problems(), ["clocks"]);
+    assert_eq!(world.status().health(), CephHealth::Warning);
+    for (skews_ms, expected) in [
+        (
+            [0, 400, 0],
+            "the clock of mon.host2 differs from the others by 0.4 s;",
+        ),
+        (
+            [0, 0, -2_000],
+            "the clock of mon.host3 differs from the others by 2.0 s;",
+        ),
+        (
+            [0, 2_000, 2_010],
+            "the clock of mon.host1 differs from the others by 2.0 s;",
+        ),
+    ] {
+        world.set_clocks(skews_ms);
+        world.run(15);
+        assert_eq!(world.problems(), ["clocks"]);
+        assert_eq!(world.status().health(), CephHealth::Error);
+        assert_contains(&world.status().problems[0].message, expected);
+    }
+}
+
+#[test]
+fn a_host_is_listed_until_its_osds_are_known_to_encrypt() {
+    let mut world = World::managed();
+    for (number, encrypts) in [(1, true), (2, false), (3, false)] {
+        world.osd(number).encrypts = Some(encrypts);
+    }
+    world.run(15);
+    assert_eq!(world.problems(), ["unencrypted"]);
+    assert_contains(&world.status().problems[0].message, "disks of host2, host3");
+    // The OSDs restart, and the manager does not know their settings yet.
+    for osd in &mut world.map.osds {
+        (osd.encrypts, osd.down_at) = (None, 7);
+    }
+    world.run(15);
+    let status = world.status();
+    let osds = status.daemons.iter().filter_map(|daemon| daemon.osd.as_ref());
+    let known: Vec<Option<bool>> = osds.map(|osd| osd.encrypts).collect();
+    assert_eq!(known, [None, Some(false), Some(false)]);
+    for osd in &mut world.map.osds {
+        osd.encrypts = Some(true);
+    }
+    world.run(15);
+    assert!(world.problems().is_empty());
+}

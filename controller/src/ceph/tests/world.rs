@@ -201,6 +201,12 @@ impl World {
         self.map.osds.iter_mut().find(|osd| osd.number == number).unwrap()
     }
 
+    pub(super) fn set_clocks(&mut self, skews_ms: [i32; 3]) {
+        for (monitor, skew_ms) in self.map.monitors.iter_mut().zip(skews_ms) {
+            monitor.clock_skew_ms = Some(skew_ms);
+        }
+    }
+
     pub(super) fn usage(&mut self) -> &mut CephUsage {
         self.map.usage.as_mut().unwrap()
     }

@@ -1,7 +1,7 @@
 //! Each of Ceph's health checks is a problem of its own.
 
 use drover_proto::v1::command::Kind;
-use drover_proto::v1::{CephClusterStatus, CephHealth, CephProblem, RaiseFeatureLevel};
+use drover_proto::v1::{CephClusterStatus, CephHealth, CephProblem, PoolStatus, RaiseFeatureLevel};
 use drover_state::levels::CEPH_CHECK_PROBLEMS;
 
 use super::Leader;
@@ -53,6 +53,7 @@ fn a_check_has_not_ended_while_it_is_worse_but_ends_beside_a_lasting_error() {
     for (kind, subject, worse) in [
         ("ceph_degraded", "ceph/f1/copies_missing", "writes_blocked"),
         ("ceph_error", "ceph/f1/writes_blocked", "no_manager"),
+        ("ceph_warning", "ceph/f1/unencrypted", "no_manager"),
         ("ceph_no_answer", "ceph/f1", "writes_blocked"),
         ("ceph_near_full", "ceph/f1/monitor_near_full", "MON_DISK_CRIT"),
         ("ceph_warning", "ceph/f1/flags_set", "flags_set"),
@@ -87,4 +88,34 @@ fn an_upgrade_ends_no_problem_while_one_of_its_checks_lasts() {
     assert!(!leader.has_ended("ceph_warning", "ceph/f1"));
     leader.report_checks(&[], &[]);
     assert!(leader.has_ended("ceph_warning", "ceph/f1"));
+}
+
+#[test]
+fn a_host_outside_cephs_network_is_named_with_that_network() {
+    let mut leader = Leader::new();
+    leader.report_checks(&[], &[]);
+    let ceph = &mut leader.sources.ceph.clusters[0];
+    (ceph.pools, ceph.network) = (vec!["default".into()], "10.0.1.0/24".into());
+    let report = |host: &str, problem: &str| {
+        let status = PoolStatus {
+            name: "default".into(),
+            problem: problem.into(),
+            ..PoolStatus::default()
+        };
+        (host.to_owned(), vec![status])
+    };
+    let silent = "Ceph has not answered for 10 s";
+    leader.sources.pools = vec![report("host1", ""), report("host2", silent)];
+    let problem = leader.problem("pool_unusable", "pool/default");
+    assert_eq!(problem.title, "Pool default is unusable on host2");
+    assert!(
+        problem
+            .remedy
+            .contains("host2 can reach Ceph's network 10.0.1.0/24"),
+        "{problem:?}"
+    );
+
+    leader.sources.pools = vec![report("host1", silent), report("host2", silent)];
+    let problem = leader.problem("pool_unusable", "pool/default");
+    assert!(!problem.remedy.contains("10.0.1.0/24"), "{problem:?}");
 }

@@ -31,6 +31,7 @@ pub fn answer(request: &v1::CallCephRequest) -> Result<v1::CallCephResponse, Sta
                 name: "host1".into(),
                 address: ADDRESS.into(),
                 in_quorum: true,
+                clock_skew_ms: None,
             };
             response.observation = Some(v1::CephObservation {
                 fsid: FSID.into(),
