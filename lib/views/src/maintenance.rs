@@ -18,7 +18,8 @@ pub struct HostUpdatesView {
     pub drover_packages: Option<u32>,
     /// Whether a newer kernel is installed than the running one, or the distribution asks for a reboot.
     pub reboot_needed: bool,
-    /// Whether a Ceph daemon still runs a program that has been replaced. A maintenance run reboots the host for that.
+    /// Whether a Ceph daemon still runs a replaced program or library, or was started before it had to encrypt. A maintenance
+    /// run reboots the host for that.
     pub ceph_restart_needed: bool,
     /// Release of the running kernel.
     pub kernel: String,

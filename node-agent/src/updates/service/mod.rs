@@ -13,6 +13,7 @@
 //!
 //! An order without a stored result runs again when it is repeated, so the update program must be idempotent.
 
+mod ceph_encryption;
 mod processes;
 mod program;
 mod results;

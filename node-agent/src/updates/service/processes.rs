@@ -6,9 +6,9 @@ use std::path::{Path, PathBuf};
 
 use drover_proto::v1::HostUpdates;
 
+use super::ceph_encryption;
+
 const CEPH_DAEMONS: [&str; 3] = ["ceph-mon", "ceph-mgr", "ceph-osd"];
-/// The path of each of Ceph's libraries and plug-ins contains one of these words.
-const CEPH_LIBRARIES: [&str; 3] = ["ceph", "rados", "librbd"];
 /// The kernel appends this to the path of a file that was replaced or removed (proc_pid_exe(5)).
 const DELETED: &str = " (deleted)";
 
@@ -37,7 +37,8 @@ pub(super) fn complete(proc: &Path, updates: HostUpdates) -> HostUpdates {
     let daemons = named(proc, &CEPH_DAEMONS).unwrap_or_default();
     HostUpdates {
         kernel: read_line(&proc.join("sys/kernel/osrelease")).unwrap_or_default(),
-        ceph_restart_needed: daemons.iter().any(|daemon| runs_replaced_ceph(daemon)),
+        ceph_restart_needed: daemons.iter().any(|daemon| runs_replaced_code(daemon))
+            || ceph_encryption::awaits_restart(&proc.join("self/root")),
         ..updates
     }
 }
@@ -60,12 +61,9 @@ fn has_vm(vmm: &Path) -> bool {
     (arguments.split(|byte| *byte == 0)).any(|argument| argument.starts_with(b"--config"))
 }
 
-fn runs_replaced_ceph(daemon: &Path) -> bool {
-    let is_replaced_library = |mapping: String| {
-        mapping.ends_with(DELETED)
-            && mapping.contains(".so")
-            && CEPH_LIBRARIES.iter().any(|word| mapping.contains(word))
-    };
+/// Every library counts, such as OpenSSL, because needrestart leaves Ceph's daemons to the maintenance runs.
+fn runs_replaced_code(daemon: &Path) -> bool {
+    let is_replaced_library = |mapping: String| mapping.ends_with(DELETED) && mapping.contains(".so");
     fs::read_link(daemon.join("exe")).is_ok_and(|program| program.to_string_lossy().ends_with(DELETED))
         || File::open(daemon.join("maps")).is_ok_and(|maps| {
             BufReader::new(maps)
@@ -77,4 +75,23 @@ fn runs_replaced_ceph(daemon: &Path) -> bool {
 
 fn read_line(file: &Path) -> io::Result<String> {
     Ok(fs::read_to_string(file)?.trim_end().to_owned())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn any_replaced_library_needs_a_restart() {
+        let daemon = tempfile::tempdir().unwrap();
+        for (file, expected) in [
+            ("/usr/lib/x86_64-linux-gnu/libcrypto.so.3", false),
+            ("/usr/lib/x86_64-linux-gnu/libcrypto.so.3 (deleted)", true),
+            ("/[aio] (deleted)", false),
+        ] {
+            let maps = format!("7f00-7f10 r-xp 00000000 08:01 17 {file}\n");
+            fs::write(daemon.path().join("maps"), maps).unwrap();
+            assert_eq!(runs_replaced_code(daemon.path()), expected, "{file}");
+        }
+    }
 }
