@@ -1,6 +1,7 @@
-//! Root's files for Ceph: the configuration, the keyrings, and the additions to systemd and udev.
+//! Root's files for Ceph: the configuration, the keyrings, and the additions to systemd, udev and needrestart.
 //!
-//! They are not part of a package, so another Ceph is not affected, and this one outlives Drover's removal.
+//! They are not part of a package, so another Ceph is not affected, and this one outlives Drover's removal. A setting
+//! that existing hosts need must also be added to `deploy/debian/postinst`.
 
 use std::fs::{self, File};
 use std::io::ErrorKind;
@@ -10,7 +11,7 @@ use std::path::Path;
 use drover_proto::ceph::conf_text;
 use drover_proto::v1::CephIdentity;
 
-use super::identity::{admin_keyring, full_keyring, setting};
+use super::identity::{admin_keyring, full_keyring, key_in, setting, with_keys};
 use super::state::{Memory, Setup};
 use super::tools::{self, conflict};
 use crate::failure::Result;
@@ -31,6 +32,7 @@ const DAEMONS: &str = include_str!("../../../../deploy/ceph/daemons.conf");
 const UNIT: &str = include_str!("../../../../deploy/ceph/unit.conf");
 const ACTIVATE: &str = include_str!("../../../../deploy/ceph/activate.sh");
 const UDEV_RULES: &str = include_str!("../../../../deploy/ceph/disks.rules");
+const NEEDRESTART: &str = include_str!("../../../../deploy/ceph/needrestart.conf");
 /// Clients stall for less time if the monitor stops last.
 const AFTER_MONITOR: &str = "\n[Unit]\nAfter=ceph-mon.target\n";
 /// After an OSD has stopped, I/O resumes only when the monitors have committed another map. If this monitor left before that,
@@ -54,11 +56,22 @@ pub fn read() -> Result<String> {
     }
 }
 
-/// Writes all files.
+/// Writes all files, but keeps intact keyrings, whose keys may be newer than the recorded ones.
 pub fn write(setup: &Setup) -> Result<()> {
     write_conf(setup, None)?;
-    install(ADMIN_KEYRING, 0o600, &admin_keyring(&setup.identity))?;
-    install(FULL_KEYRING, 0o600, &full_keyring(&setup.identity))?;
+    if admin_key().is_none() {
+        install(ADMIN_KEYRING, 0o600, &admin_keyring(&setup.identity))?;
+    }
+    if with_keys(
+        &setup.identity,
+        &fs::read_to_string(FULL_KEYRING).unwrap_or_default(),
+    )
+    .is_none()
+    {
+        install(FULL_KEYRING, 0o600, &full_keyring(&setup.identity))?;
+    }
+    fs::create_dir_all("/etc/needrestart").map_err(failed("/etc/needrestart"))?;
+    install("/etc/needrestart/conf.d/drover.conf", 0o644, NEEDRESTART)?;
     install("/etc/ceph/drover-activate", 0o755, ACTIVATE)?;
     install("/etc/udev/rules.d/95-drover-ceph.rules", 0o644, UDEV_RULES)?;
     // A host without udev does not need the rule.
@@ -68,6 +81,11 @@ pub fn write(setup: &Setup) -> Result<()> {
         install(&path, 0o644, &format!("{UNIT}{extra}"))?;
     }
     systemctl(&["daemon-reload"])
+}
+
+/// The administrator's key on this host.
+pub fn admin_key() -> Option<String> {
+    key_in(&fs::read_to_string(ADMIN_KEYRING).ok()?, "client.admin")
 }
 
 /// Writes the configuration with the recorded monitors and the `live` ones. Until those are known, the file keeps its own,
@@ -162,6 +180,68 @@ mod tests {
         assert_eq!(setting(&edited, "public_network"), Some("fd00::/64"));
         assert_eq!(setting(&edited, "public_addr"), Some("v2:[fd00::2]:3300"));
         assert_eq!(setting(&edited, "osd_memory_target"), Some("1073741824"));
+    }
+
+    /// Runs the package's step for Ceph with `etc` in place of /etc.
+    fn install_package(etc: &Path) {
+        const POSTINST: &str = include_str!("../../../../deploy/debian/postinst");
+        let (_, rest) = POSTINST.split_once("complete_ceph_files() {").unwrap();
+        let (body, _) = rest.split_once("\n}\n").unwrap();
+        let script = format!("step() {{{}\n}}\nstep", body.replace("/etc/", "./"));
+        let mut shell = std::process::Command::new("sh");
+        let ended = shell.args(["-c", &script]).current_dir(etc).output().unwrap();
+        assert!(ended.status.success(), "{ended:?}");
+    }
+
+    #[test]
+    fn the_package_gives_an_existing_host_the_settings_of_a_new_one() {
+        /// The names in `daemons.conf` of release 0.3.0.
+        const RELEASED: [&str; 11] = [
+            "ms_bind_msgr1",
+            "auth_allow_insecure_global_id_reclaim",
+            "osd_pool_default_size",
+            "osd_pool_default_min_size",
+            "osd_pool_default_pg_autoscale_mode",
+            "mon_data_avail_crit",
+            "mon_data_avail_warn",
+            "mgr_initial_modules",
+            "mgr_disabled_modules",
+            "osd_beacon_report_interval",
+            "mon_osd_report_timeout",
+        ];
+        let is_new =
+            |line: &&str| !line.starts_with('#') && !RELEASED.iter().any(|name| line.starts_with(name));
+        let added: Vec<&str> = DAEMONS.lines().filter(is_new).collect();
+        assert!(added.contains(&"ms_service_mode = secure") && added.contains(&"mgr_pool = false"));
+        let own = "[global]\nms_client_mode = secure crc\n";
+        let new = text(&CephIdentity::default(), &[], "", "") + own;
+        let old: String = new
+            .split_inclusive('\n')
+            .filter(|line| !added.contains(&line.trim_end()))
+            .collect();
+
+        let etc = tempfile::tempdir().unwrap();
+        let conf = etc.path().join("ceph/ceph.conf");
+        fs::create_dir(etc.path().join("ceph")).unwrap();
+        fs::write(&conf, &old).unwrap();
+        for _ in 0..2 {
+            install_package(etc.path());
+        }
+        let sorted = |text: &str| {
+            let mut lines: Vec<String> = text.lines().map(str::to_owned).collect();
+            lines.sort_unstable();
+            lines
+        };
+        let completed = fs::read_to_string(&conf).unwrap();
+        assert_eq!(sorted(&completed), sorted(&new));
+        assert!(completed.starts_with(&format!("{FIRST_LINE}[global]\n")) && completed.ends_with(own));
+        let exclusion = fs::read_to_string(etc.path().join("needrestart/conf.d/drover.conf"));
+        assert_eq!(exclusion.unwrap(), NEEDRESTART);
+
+        let foreign = old.replace(FIRST_LINE, "");
+        fs::write(&conf, &foreign).unwrap();
+        install_package(etc.path());
+        assert_eq!(fs::read_to_string(&conf).unwrap(), foreign);
     }
 
     #[test]

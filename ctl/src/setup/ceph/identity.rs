@@ -45,12 +45,7 @@ pub fn generate(network: &str) -> Result<CephIdentity> {
 
 /// `identity` with the keys of a [`full_keyring`]; `None` if one is missing.
 pub fn with_keys(identity: &CephIdentity, keyring: &str) -> Option<CephIdentity> {
-    let key = |entity: &str| {
-        let (_, rest) = keyring.split_once(&format!("[{entity}]"))?;
-        setting(rest.split('[').next()?, "key")
-            .filter(|key| is_key(key))
-            .map(str::to_owned)
-    };
+    let key = |entity: &str| key_in(keyring, entity);
     Some(CephIdentity {
         monitor_key: key("mon.")?,
         admin_key: key("client.admin")?,
@@ -58,6 +53,14 @@ pub fn with_keys(identity: &CephIdentity, keyring: &str) -> Option<CephIdentity>
         maintenance_key: key(&format!("client.{MAINTENANCE_USER}"))?,
         ..identity.clone()
     })
+}
+
+/// The key in the first entry of `entity`.
+pub fn key_in(keyring: &str, entity: &str) -> Option<String> {
+    let (_, rest) = keyring.split_once(&format!("[{entity}]"))?;
+    setting(rest.split('[').next()?, "key")
+        .filter(|key| is_key(key))
+        .map(str::to_owned)
 }
 
 /// The first value of `name` in a configuration or a keyring.

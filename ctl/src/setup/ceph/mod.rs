@@ -19,6 +19,7 @@ mod monitor;
 mod osd;
 mod pool;
 mod preflight;
+mod rotation;
 mod state;
 mod tools;
 mod units;

@@ -9,6 +9,7 @@ use drover_proto::v1::{CephCluster, CephDaemon, CephDaemonKind, CephPhase, JoinC
 use super::config::{self, CONF, FULL_KEYRING, MONITOR_PORT, START_ANEW};
 use super::identity;
 use super::maps::{self, Monitor, MonitorMap};
+use super::rotation;
 use super::state::Setup;
 use super::tools::{self, conflict};
 use super::units::Unit;
@@ -40,6 +41,12 @@ pub async fn set_up(setup: &mut Setup, extra: bool) -> Result<()> {
     }
     setup.out.note(&format!("writing {CONF}"));
     config::write(setup)?;
+    // Ceph may answer only after this host's existing monitor has started.
+    let has_monitor = setup.monitor().is_some() && has_folder(&setup.host);
+    let is_founded = (setup.cluster.monitors()).any(|monitor| monitor.phase() != CephPhase::Joining);
+    if is_founded && !has_monitor {
+        (rotation::follow(setup).await).map_err(|failure| failure.followed_by(NEEDS_QUORUM))?;
+    }
     if setup.monitor().is_none() {
         apply(setup, extra).await?;
     }
@@ -116,7 +123,8 @@ async fn apply(setup: &mut Setup, mut extra_monitor: bool) -> Result<()> {
 async fn start(setup: &mut Setup, recorded: &CephDaemon) -> Result<MonitorMap> {
     let host = recorded.id.as_str();
     let is_founder = is_founder(&setup.cluster, host);
-    if !has_folder(host) {
+    let is_new = !has_folder(host);
+    if is_new {
         setup.out.note(&format!("creating mon.{host}"));
         let keyring = identity::full_keyring(&setup.identity);
         if is_founder {
@@ -135,6 +143,9 @@ async fn start(setup: &mut Setup, recorded: &CephDaemon) -> Result<MonitorMap> {
     unit.start("")?;
     let status = unit.await_state(setup, "mon_status", &["leader", "peon"]).await?;
     let map: MonitorMap = maps::parse(&status["monmap"], &setup.identity.fsid)?;
+    if !is_new {
+        rotation::follow(setup).await?;
+    }
     // Rebuilt monitors have lost their settings, and a later version may need other capabilities.
     let is_repair = recorded.phase() != CephPhase::Joining;
     if is_repair {
@@ -156,6 +167,8 @@ async fn start(setup: &mut Setup, recorded: &CephDaemon) -> Result<MonitorMap> {
             ],
             "",
         )?;
+        // Debian 13's managers cannot load their Python modules, and Drover needs none.
+        tools::ceph(&["health", "mute", "MGR_MODULE_DEPENDENCY", "--sticky"], "")?;
     }
     setup.out.note(&format!("starting mgr.{host}"));
     start_manager(host)?;

@@ -23,6 +23,9 @@ impl Tx<'_> {
         if let Some(identity) = new_identity {
             create(&mut ceph, identity, &asked.daemons)?;
         }
+        if asked.replace_keys {
+            replace_keys(&mut ceph, &asked.identity.clone().unwrap_or_default())?;
+        }
         let mut added = Vec::new();
         if asked.pool_created || !asked.daemons.is_empty() {
             let Some(cluster) = managed_mut(&mut ceph).filter(|cluster| cluster.fsid == asked.fsid) else {
@@ -90,6 +93,23 @@ fn create(ceph: &mut StoredCeph, identity: &CephIdentity, daemons: &[CephDaemon]
     }
     cluster.managed = true;
     ceph.identity = Some(identity.clone());
+    Ok(())
+}
+
+/// Records the keys that an administrator has rotated in Ceph.
+fn replace_keys(ceph: &mut StoredCeph, current: &CephIdentity) -> Result<(), ApiError> {
+    validate::identity(current)?;
+    let Some(recorded) = (ceph.identity.as_mut()).filter(|recorded| recorded.fsid == current.fsid) else {
+        let message = format!(
+            "identity.fsid is {}, which is not the Ceph that this cluster manages; see `ctl ceph status`",
+            quoted(&current.fsid)
+        );
+        return Err(conflict("identity.fsid", message));
+    };
+    *recorded = CephIdentity {
+        network: recorded.network.clone(),
+        ..current.clone()
+    };
     Ok(())
 }
 

@@ -44,6 +44,35 @@ fn the_first_identity_wins() {
 }
 
 #[test]
+fn rotated_keys_replace_the_recorded_ones_and_reach_the_hosts() {
+    let replace = |change: fn(&mut CephIdentity)| {
+        join_with(1, |asked| {
+            asked.replace_keys = true;
+            change(asked.identity.as_mut().unwrap());
+        })
+    };
+    let mut c = managed();
+    let rotation = replace(|new| (new.client_key, new.network) = ("N".repeat(40), String::new()));
+    assert!(level_of(&rotation) > CEPH_ON_HOSTS);
+    c.ok(rotation);
+    assert_eq!(
+        c.fault(replace(|new| new.fsid = FOREIGN_FSID.into())).field,
+        "identity.fsid"
+    );
+    assert_eq!(
+        c.fault(replace(|new| new.admin_key.clear())).field,
+        "identity.admin_key"
+    );
+    c.ok(with_identity(|_| ()));
+    let expected = CephIdentity {
+        client_key: "N".repeat(40),
+        ..identity()
+    };
+    assert_eq!(desired(&c.state, "host2").ceph.unwrap().key, expected.client_key);
+    assert_eq!(c.state.ceph().identity, Some(expected));
+}
+
+#[test]
 fn bad_requests_are_refused_with_their_field_and_without_keys() {
     let mut c = foreign();
     for (field, kind) in [
