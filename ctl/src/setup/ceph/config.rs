@@ -180,6 +180,7 @@ mod tests {
         assert_eq!(setting(&edited, "public_network"), Some("fd00::/64"));
         assert_eq!(setting(&edited, "public_addr"), Some("v2:[fd00::2]:3300"));
         assert_eq!(setting(&edited, "osd_memory_target"), Some("1073741824"));
+        assert_eq!(setting(&edited, "bluestore_elastic_shared_blobs"), Some("false"));
     }
 
     /// Runs the package's step for Ceph with `etc` in place of /etc.
