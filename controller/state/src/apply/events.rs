@@ -4,7 +4,7 @@
 //! was written. [`Tx::event`] therefore drops the newer kinds there, and a new kind needs no feature level of its own.
 
 use drover_proto::text::Text;
-use drover_proto::v1::Event;
+use drover_proto::v1::{Event, Volume};
 
 use super::{Effect, Tx};
 use crate::levels::{AUDIT_VALUES, ID_COUNTER, TYPED_REASONS};
@@ -16,13 +16,39 @@ use crate::vms::uuid::uuid_of;
 impl Tx<'_> {
     /// Adds an event, unless its kind is too new for the cluster's feature level.
     pub(super) fn event(&mut self, kind: EventKind, subject: String, message: impl Into<Text>) {
-        if self.state.feature_level >= ID_COUNTER || is_from_level_4(kind.name()) {
+        if self.allows_event(kind.name()) {
             self.proposed_event(kind.name(), subject, message);
         }
     }
 
+    /// Like [`Tx::event`], for a volume that is no longer in the state.
+    pub(super) fn removed_volume_event(&mut self, kind: EventKind, volume: &Volume, message: String) {
+        if self.allows_event(kind.name()) {
+            let uuid = self.uuid_for_events(Some(volume));
+            self.add_event(kind.name(), format!("volume/{}", volume.name), uuid, message);
+        }
+    }
+
+    fn allows_event(&self, kind: &str) -> bool {
+        self.state.feature_level >= ID_COUNTER || is_from_level_4(kind)
+    }
+
+    fn uuid_for_events(&self, volume: Option<&Volume>) -> String {
+        volume
+            .filter(|_| self.state.feature_level >= AUDIT_VALUES)
+            .map_or_else(String::new, |volume| self.state.volume_uuid(volume))
+    }
+
     /// Adds an event of any kind. Only for a kind that the command contains, because every version adds that event.
     pub(super) fn proposed_event(&mut self, kind: &str, subject: String, message: impl Into<Text>) {
+        let volume = subject
+            .strip_prefix("volume/")
+            .and_then(|name| self.state.volume(name));
+        let uuid = self.uuid_for_events(volume);
+        self.add_event(kind, subject, uuid, message);
+    }
+
+    fn add_event(&mut self, kind: &str, subject: String, volume_uuid: String, message: impl Into<Text>) {
         debug_assert_filterable(&subject);
         let message: Text = message.into();
         let (message, mut details) = message.encode();
@@ -30,13 +56,9 @@ impl Tx<'_> {
             details = Vec::new();
         }
         let vm = subject.strip_prefix("vm/").and_then(|name| self.state.vm(name));
-        let volume = subject
-            .strip_prefix("volume/")
-            .filter(|_| self.state.feature_level >= AUDIT_VALUES)
-            .and_then(|name| self.state.volume(name));
         let event = Event {
             vm_uuid: vm.map_or("", uuid_of).to_owned(),
-            volume_uuid: volume.map_or_else(String::new, |volume| self.state.volume_uuid(volume)),
+            volume_uuid,
             seq: self.state.next_event,
             time_ms: self.now_ms,
             kind: kind.to_owned(),

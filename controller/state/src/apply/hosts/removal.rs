@@ -159,9 +159,9 @@ impl Tx<'_> {
             self.give_up_restore(vm);
             self.lose_volume(vm, name, host);
         }
-        if self.state.volumes.remove(name).is_some() {
+        if let Some(volume) = self.state.volumes.remove(name) {
             let message = format!("{} abandoned {name} with its host {host}", self.caller);
-            self.event(event_kind!("volume.deleted"), format!("volume/{name}"), message);
+            self.removed_volume_event(event_kind!("volume.deleted"), &volume, message);
         }
     }
 

@@ -80,8 +80,8 @@ impl Tx<'_> {
     }
 
     pub(crate) fn delete_own_copy(&mut self, name: &str) {
-        self.state.volumes.remove(name);
         let message = format!("{name} was deleted, because the migration that was to fill it was aborted");
         self.event(event_kind!("volume.deleted"), format!("volume/{name}"), message);
+        self.state.volumes.remove(name);
     }
 }

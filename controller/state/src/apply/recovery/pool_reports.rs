@@ -410,8 +410,8 @@ impl Tx<'_> {
     /// Removes the record of a volume that was deleted with its content after the backup.
     fn forget_volume(&mut self, name: &str) {
         self.detach_lost_volume(name, DELETED);
-        self.state.volumes.remove(name);
         let message = format!("{name} was deleted after the backup");
         self.event(event_kind!("volume.deleted"), format!("volume/{name}"), message);
+        self.state.volumes.remove(name);
     }
 }

@@ -14,7 +14,7 @@ use crate::apply::access::templates::template_notes;
 use crate::apply::{Applied, Tx};
 use crate::conflicts::{Intent, check_free};
 use crate::event_kind;
-use crate::levels::{COPY_RULES, SAFE_RESTORES};
+use crate::levels::{COPY_RULES, ID_COUNTER, SAFE_RESTORES};
 use crate::networks::forwards::forwards_to;
 use crate::reasons::vm_name;
 use crate::state::{epoch_of, host_of, occupies, snapshot_number, spec_of};
@@ -179,13 +179,15 @@ impl Tx<'_> {
                 ..Volume::default()
             };
             let message = format!("{2} created {0} for {1}", volume.name, spec.name, self.caller);
-            self.event(
-                event_kind!("volume.created"),
-                format!("volume/{}", volume.name),
-                message,
-            );
-            let volume = self.with_identity(volume);
-            self.state.volumes.insert(volume.name.clone(), volume);
+            let kind = event_kind!("volume.created");
+            if self.state.feature_level >= ID_COUNTER {
+                self.record_volume(kind, self.with_identity(volume), message);
+            } else {
+                // The UUID depends on the number of the next event, so old logs need this order.
+                self.event(kind, format!("volume/{}", volume.name), message);
+                let volume = self.with_identity(volume);
+                self.state.volumes.insert(volume.name.clone(), volume);
+            }
         }
     }
 
@@ -266,7 +268,6 @@ impl Tx<'_> {
             };
             self.remove_content(&volume, restore.number);
             if volume.content_id == restore.number {
-                self.state.volumes.remove(&disk.volume);
                 let message = match restore.clone {
                     true => text![
                         &disk.volume,
@@ -286,6 +287,7 @@ impl Tx<'_> {
                     format!("volume/{}", disk.volume),
                     message,
                 );
+                self.state.volumes.remove(&disk.volume);
             }
         }
     }

@@ -209,7 +209,7 @@ impl Tx<'_> {
             None => String::new(),
         };
         let message = format!("{} deleted {name}{how}", self.caller);
-        self.event(event_kind!("volume.deleted"), format!("volume/{name}"), message);
+        self.removed_volume_event(event_kind!("volume.deleted"), &volume, message);
         Ok(answer(Volume {
             trash_entry: entry.unwrap_or_default(),
             ..volume

@@ -317,11 +317,7 @@ impl Tx<'_> {
             None => "was deleted with its content".to_owned(),
         };
         let message = format!("{} {how}, the UEFI variables of {}", volume.name, old.name);
-        self.event(
-            event_kind!("volume.deleted"),
-            format!("volume/{}", volume.name),
-            message,
-        );
+        self.removed_volume_event(event_kind!("volume.deleted"), &volume, message);
     }
 
     /// Restarts the VM with the firmware that its run has detected. This does not count as a failure.

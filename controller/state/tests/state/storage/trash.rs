@@ -186,6 +186,43 @@ fn data_is_removed_by_purge_emptying_and_expiry_but_not_before() {
     assert_eq!((ids(&c), removals(&c)), (vec![], removed));
 }
 
+/// The volume's UUID in the last event of this kind.
+fn uuid_in_last_event(c: &Cluster, kind: &str) -> String {
+    let events = c.state.events_after(0, usize::MAX);
+    let last = events
+        .filter(|event| event.kind == kind)
+        .max_by_key(|event| event.seq);
+    last.unwrap().volume_uuid.clone()
+}
+
+#[test]
+fn deletion_event_has_the_uuid_with_which_the_volume_comes_back() {
+    let mut c = with_vm();
+    delete_vm1_and_data(&mut c);
+    c.ok(undelete("data", "back"));
+    let back = c.state.volume("back").unwrap();
+    assert_eq!(
+        uuid_in_last_event(&c, "volume.deleted"),
+        c.state.volume_uuid(back)
+    );
+
+    let mut c = with_vm_at(TRASH - 1);
+    delete_vm1_and_data(&mut c);
+    assert_eq!(uuid_in_last_event(&c, "volume.deleted"), "");
+}
+
+#[test]
+fn creation_event_of_a_clones_volume_has_its_uuid() {
+    let mut c = cluster();
+    c.ok(restore("vm1", "old", "twin"));
+    settle(&mut c);
+    let created = c.state.volume("twin-data").unwrap();
+    assert_eq!(
+        uuid_in_last_event(&c, "volume.created"),
+        c.state.volume_uuid(created)
+    );
+}
+
 #[test]
 fn there_is_no_trash_below_its_feature_level() {
     let mut c = with_vm_at(TRASH - 1);
