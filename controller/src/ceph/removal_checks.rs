@@ -254,7 +254,7 @@ pub(crate) fn check_host(record: &CephCluster, reading: &Reading, host: &str) ->
     let leaving: Vec<&str> = leaving.map(|monitor| monitor.id.as_str()).collect();
     if record.monitors().any(|monitor| monitor.host == host) && !reading.has_quorum_without(&leaving, &[]) {
         return refuse(format!(
-            "without {host}, Ceph's monitors would have no quorum; start those that are down, or run `ctl ceph join --monitor` on another host"
+            "without {host}, Ceph's monitors would have no quorum; start those that are down, correct wrong clocks, or run `ctl ceph join --monitor` on another host"
         ));
     }
     Ok(())
