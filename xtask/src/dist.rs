@@ -167,6 +167,8 @@ fn ctl(out: &Path, binaries: &Path, probe: &Path) -> Outcome<Tree> {
             &format!("usr/share/doc/drover/{page}"),
         )?;
     }
+    // The manual's upgrade steps refer to it.
+    tree.add("CHANGELOG.md", "usr/share/doc/drover/CHANGELOG.md")?;
     // Alerts name their runbooks by these paths.
     let manual = tree.folder("usr/share/doc/drover")?;
     ask(command("cp", &["-R"]).arg(source("docs")).arg(manual))?;
