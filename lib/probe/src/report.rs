@@ -7,6 +7,9 @@ use core::fmt;
 use crate::page::Corruption;
 use crate::page_tracker::Loss;
 
+/// Said once after each opening of the journal, when its first new entries have been flushed.
+pub const FIRST_FLUSH: &str = "probe flushed";
+
 /// Where the guest got the counter's frequency from.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ClockSource {

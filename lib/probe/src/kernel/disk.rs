@@ -13,7 +13,7 @@ use core::sync::atomic::Ordering;
 
 use drover_probe::journal::{BATCH, BLOCKS_MAX, Journal, TORN, blocks_on};
 use drover_probe::page::{Content, Page};
-use drover_probe::report::{DiskFound, DiskSecond};
+use drover_probe::report::{DiskFound, DiskSecond, FIRST_FLUSH};
 
 use super::console::say;
 use super::machine;
@@ -160,6 +160,7 @@ struct Disk {
     given_up: bool,
     /// It is to be given up as soon as nothing is under way.
     leaving: bool,
+    has_flushed: bool,
     next_read: u64,
     lost: u64,
 }
@@ -185,6 +186,7 @@ impl Disk {
             asked_at_tick: 0,
             given_up: false,
             leaving: false,
+            has_flushed: false,
             next_read: 0,
             lost: 0,
         };
@@ -356,6 +358,9 @@ impl Disk {
                     self.lose(0, 0, "flush-failed");
                 }
                 self.journal.acknowledge();
+                if !core::mem::replace(&mut self.has_flushed, true) {
+                    say!("{FIRST_FLUSH}");
+                }
                 let block = self.next_read % self.journal.blocks();
                 // A step that no number of blocks has as a factor: all are read in turn.
                 self.next_read += 37;
