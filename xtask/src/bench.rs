@@ -128,7 +128,8 @@ usage: cargo xtask bench migration|engine|storage|backup|failover|drain|maintena
   failover         freezes and restarts in outages (rows controllers, agent, first-link, second-link, leader, leader-2s), a
                    keeper's memory (keeper-memory), and the time until a dead host's 20 VMs run elsewhere (dead-host, dead-host-2s);
                    with Ceph on the hosts and no guests: power cuts (ceph-power-cut), a maintenance run (ceph-maintenance), and
-                   ten minutes of overload (ceph-overload); these need no KVM with --binaries target/chaos-bin
+                   ten minutes of overload (ceph-overload); these need no KVM with --binaries target/chaos-bin;
+                   with Ceph and a guest: power cuts and the cost of encryption (ceph-guest, and ceph-guest-13 on Debian 13)
   drain            a host with 10 writing guests that is emptied, beside their migrations one by one (part direct); 20 guests
                    over 1 Gbit/s, beside QEMU (limited)
   maintenance      migrations per VM, and the time per host outside migrations and reboots, in runs with --update and --rotate on
@@ -215,8 +216,8 @@ pub fn run(words: &[&str]) -> Outcome<()> {
         return Err(problem);
     }
     prepare(match words[0] {
-        // Both make disks with mmdebstrap.
-        "firmware" | "migration" => Need::AllTests,
+        // These make disks or root folders with mmdebstrap.
+        "failover" | "firmware" | "migration" => Need::AllTests,
         "backup" if has_vm => Need::BackupPeers,
         "backup" => Need::Building,
         _ => Need::Tests,
@@ -270,7 +271,11 @@ fn needs_vm(benchmark: &str, options: &[(&str, &str)]) -> bool {
         "backup" => ["listing", "outage", "slow-link"].contains(part),
         "firewall" => part.starts_with("connections"),
         // The agents of a release do not start without KVM.
-        "failover" => part.starts_with("ceph-") && options.iter().any(|(name, _)| *name == "--binaries"),
+        "failover" => {
+            part.starts_with("ceph-")
+                && !part.starts_with("ceph-guest")
+                && options.iter().any(|(name, _)| *name == "--binaries")
+        }
         _ => false,
     };
     parts.is_empty() || !parts.iter().all(needs_none)
@@ -334,6 +339,7 @@ mod tests {
         assert!(!needs_vm("failover", &[("--only", "ceph-overload"), given]));
         assert!(needs_vm("failover", &[("--only", "ceph-overload,agent"), given]));
         assert!(needs_vm("failover", &[("--only", "ceph-overload")]));
+        assert!(needs_vm("failover", &[("--only", "ceph-guest-13"), given]));
     }
 
     #[test]

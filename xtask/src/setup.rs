@@ -74,7 +74,7 @@ const TO_TEST: [Package; 8] = [
 ];
 
 /// Without these some tests of the other tiers are skipped.
-const TO_TEST_ALL: [Package; 14] = [
+const TO_TEST_ALL: [Package; 15] = [
     DPKG_DEV,
     RESTIC,
     ["rclone", "rclone", "rclone"],
@@ -89,6 +89,7 @@ const TO_TEST_ALL: [Package; 14] = [
     ["spin", "", ""],
     ["systemd", "", ""],
     ["procps", "procps-ng", "procps-ng"],
+    ["tcpdump", "", ""],
 ];
 
 /// An emulated host boots the first of these that apt knows: Debian's and Ubuntu's. On a fresh machine it knows none before its

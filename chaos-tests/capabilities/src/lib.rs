@@ -120,6 +120,8 @@ capabilities! {
     Ssh = "ssh",
     /// The program `tc`.
     Tc = "tc",
+    /// The program `tcpdump`.
+    Tcpdump = "tcpdump",
     /// The programs `qemu-img` and `qemu-nbd`.
     QemuUtils = "qemu-utils",
     /// The program `restic`.
@@ -132,6 +134,8 @@ capabilities! {
     RcloneS3 = "rclone-s3",
     /// The program `mmdebstrap`.
     Mmdebstrap = "mmdebstrap",
+    /// This machine runs Debian 12, and has `mmdebstrap` and a mirror to make a root folder of Debian 13.
+    Debian13 = "debian-13",
     /// Archives with the stored data of all releases.
     ReleasedData = "released-data",
     /// Archives with the programs of the releases whose packages are upgraded.
@@ -216,6 +220,7 @@ impl Capability {
             Self::Sfdisk => installed(&["sfdisk"], "fdisk"),
             Self::Ssh => installed(&["ssh", "ssh-keygen"], "openssh-client"),
             Self::Tc => installed(&["tc"], "iproute2"),
+            Self::Tcpdump => installed(&["tcpdump"], "tcpdump"),
             Self::Openssl => installed(&["openssl"], "openssl"),
             Self::QemuUtils => installed(&["qemu-img", "qemu-nbd"], "qemu-utils"),
             Self::Restic => installed(&["restic"], "restic"),
@@ -223,6 +228,7 @@ impl Capability {
             Self::S3Server => programs::s3_server(),
             Self::RcloneS3 => programs::rclone_s3(),
             Self::Mmdebstrap => installed(&["mmdebstrap"], "mmdebstrap"),
+            Self::Debian13 => packages::debian_13(),
             Self::ReleasedData => releases::all_data(),
             Self::ReleasedPackages => releases::all_packages(),
             Self::ReleasedPrograms => releases::programs().map(drop),

@@ -123,6 +123,24 @@ pub fn intel_host() -> Probe {
     ] {
         installed(&[file], package)?;
     }
+    debian_mirror()
+}
+
+/// Programs that were built on another release may not run on Debian 13, and an upgrade to it must begin with Debian 12.
+pub fn debian_13() -> Probe {
+    let version = fs::read_to_string("/etc/debian_version").unwrap_or_default();
+    if !version.starts_with("12.") {
+        return Err("this machine does not run Debian 12".to_owned());
+    }
+    installed(&["mmdebstrap"], "mmdebstrap")?;
+    installed(
+        &["/usr/share/keyrings/debian-archive-trixie-automatic.gpg"],
+        "debian-archive-keyring",
+    )?;
+    debian_mirror()
+}
+
+fn debian_mirror() -> Probe {
     match output(Command::new("apt-get").args(["indextargets", "Label: Debian"])) {
         Ok(lists) if !lists.is_empty() => Ok(()),
         _ => Err("apt knows no Debian mirror".to_owned()),

@@ -5,11 +5,13 @@
 //!                      └─ …
 //! ```
 //!
-//! Each machine has namespaces and an init system of its own, and this machine's root folder below its own changes. All share the
-//! empty folder `/mnt/shared` and the folder in which commands run, which has the programs and the probe in `target/release`.
+//! Each machine has namespaces and an init system of its own, and this machine's root folder, or another release's, below its own
+//! changes. All share the empty folder `/mnt/shared` and the folder in which commands run, which has the programs and the probe in
+//! `target/release`.
 
 use std::fs;
 use std::io::{BufRead, BufReader};
+use std::os::unix::fs::symlink;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::thread;
@@ -94,6 +96,13 @@ impl Lab {
         folder
     }
 
+    /// Gives a machine in a lab's folder a result of `root.sh` instead of this machine's root folder.
+    pub(crate) fn set_system(folder: &Path, machine: &str, root: &Path) {
+        let own = folder.join("machines").join(machine);
+        fs::create_dir_all(&own).expect("a folder");
+        symlink(root, own.join("system")).expect("a link");
+    }
+
     /// Boots machines in a [new folder](Self::new_folder). They end with the calling thread.
     pub(crate) fn start(folder: TempDir, machines: &[(&str, &str)]) -> Self {
         let group = groups()
@@ -143,6 +152,23 @@ impl Lab {
         // Its last processes may still write there.
         let changes = self.folder_of(machine).join("changes");
         fs::rename(&changes, changes.with_extension(self.init(machine).to_string())).expect("a system");
+    }
+
+    /// Waits until a machine is off, and puts another release's root folder below the files that it has written.
+    pub fn replace_system(&self, machine: &str, root: &Path) {
+        self.await_off(machine);
+        Self::set_system(self.folder(), machine, root);
+        // It would list the former release's libraries.
+        let _ = fs::remove_file(self.folder_of(machine).join("changes/etc/ld.so.cache"));
+    }
+
+    /// A command whose arguments name a program to run beside the bridge `lan`. The program ends with the calling thread.
+    pub(crate) fn on_bridge(&self) -> Command {
+        let mut command = Command::new("setpriv");
+        command
+            .args(["--pdeathsig", "KILL", "nsenter", "--net"])
+            .arg(format!("--target={}", self.child.id()));
+        command
     }
 
     /// The folder that has the machines' files, and their `/mnt/shared` as `shared`.

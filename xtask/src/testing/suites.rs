@@ -390,6 +390,14 @@ pub const SUITES: &[Suite] = &[
         content: Content::Tests(&[cluster!("hosted_ceph::quick_start::", Guest).timeout_minutes(16)]),
     },
     Suite {
+        name: "ceph-quick-start-13",
+        tier: Tier::Rotating,
+        minutes: 5,
+        content: Content::Tests(&[
+            cluster!("hosted_ceph::quick_start::on_debian_13", Guest).timeout_minutes(16)
+        ]),
+    },
+    Suite {
         name: "ceph-gate",
         tier: Tier::Rotating,
         minutes: 6,
@@ -418,6 +426,12 @@ pub const SUITES: &[Suite] = &[
         tier: Tier::Rotating,
         minutes: 6,
         content: Content::Tests(&[cluster!("hosted_ceph::hosts::", Guest).timeout_minutes(16)]),
+    },
+    Suite {
+        name: "ceph-upgrade",
+        tier: Tier::Rotating,
+        minutes: 8,
+        content: Content::Tests(&[cluster!("hosted_ceph::upgrade::", Guest).timeout_minutes(16)]),
     },
     Suite {
         name: "ceph-stalls",
@@ -681,6 +695,14 @@ pub const SUITES: &[Suite] = &[
         tier: Tier::Rotating,
         minutes: 4,
         content: Content::Tests(&[cluster!("hosted_ceph::maintenance::", Guest).timeout_minutes(16)]),
+    },
+    Suite {
+        name: "maintenance-13",
+        tier: Tier::Rotating,
+        minutes: 4,
+        content: Content::Tests(&[
+            cluster!("hosted_ceph::maintenance::on_debian_13", Guest).timeout_minutes(16)
+        ]),
     },
     Suite {
         name: "dist",

@@ -5,7 +5,7 @@
 use std::time::Duration;
 
 use anyhow::{Result, bail, ensure};
-use drover_chaos_cluster::storage_site::{Failover, NEEDS, NODES, Site, address, items, next};
+use drover_chaos_cluster::storage_site::{Failover, NODES, Release, Site, address, items, next};
 use serde_json::{Value, json};
 
 use super::Arguments;
@@ -15,16 +15,21 @@ const STRESS: &str = include_str!("stress.sh");
 const OSD_MAP: &str = "ceph osd dump --format json";
 const QUORUM: &str = "ceph quorum_status --format json";
 
-fn ms(time: Duration) -> u64 {
+pub fn ms(time: Duration) -> u64 {
     time.as_millis() as u64
 }
 
-fn start(arguments: &Arguments) -> Result<Site> {
-    if let Some(why) = NEEDS.into_iter().find_map(|need| need.missing()) {
+pub fn start(arguments: &Arguments, release: Release) -> Result<Site> {
+    if let Some(why) = release.needs().into_iter().find_map(|need| need.missing()) {
         bail!("no benchmark on this machine: {why}");
     }
     let xtask = std::env::current_exe()?.with_file_name("xtask");
-    let mut site = Site::boot(&arguments.cluster.binaries, &arguments.cluster.probe, &xtask);
+    let mut site = Site::boot(
+        &arguments.cluster.binaries,
+        &arguments.cluster.probe,
+        &xtask,
+        release,
+    );
     site.form_cluster();
     site.join_ceph();
     site.create_writers();
@@ -33,7 +38,7 @@ fn start(arguments: &Arguments) -> Result<Site> {
 }
 
 /// Adds the numbers of writes to the figures, and fails if any is lost.
-fn finish(mut site: Site, mut figures: Value) -> Result<Value> {
+pub fn finish(mut site: Site, mut figures: Value) -> Result<Value> {
     let (flushed, lost) = site.count_writes();
     figures["writer"] = json!("the agent's disk process, without a VMM or a guest");
     figures["flushed_writes"] = json!(flushed);
@@ -42,9 +47,23 @@ fn finish(mut site: Site, mut figures: Value) -> Result<Value> {
     Ok(figures)
 }
 
+pub fn osd_epoch(site: &Site) -> u64 {
+    let epoch = site.admin().json(OSD_MAP)["epoch"].as_u64();
+    epoch.expect("the map has an epoch")
+}
+
+/// The hosts whose OSD Ceph has marked down after this epoch.
+pub fn marked_down_since(site: &Site, epoch: u64) -> Vec<&'static str> {
+    let map = site.admin().json(OSD_MAP);
+    let osds = NODES.into_iter().zip(items(&map["osds"]));
+    osds.filter(|(_, osd)| osd["down_at"].as_u64() > Some(epoch))
+        .map(|(host, _)| host)
+        .collect()
+}
+
 /// Loses the hosts in turn.
 pub fn power_cuts(arguments: &Arguments) -> Result<Value> {
-    let mut site = start(arguments)?;
+    let mut site = start(arguments, Release::Own)?;
     let mut cuts = Vec::new();
     for host in NODES.into_iter().cycle().take(arguments.runs as usize) {
         cuts.push(site.lose(host, "true"));
@@ -65,7 +84,7 @@ pub fn power_cuts(arguments: &Arguments) -> Result<Value> {
 
 /// Reboots all hosts. That takes two runs, because `ctl` runs on one of them.
 pub fn maintenance(arguments: &Arguments) -> Result<Value> {
-    let mut site = start(arguments)?;
+    let mut site = start(arguments, Release::Own)?;
     for (machine, hosts) in [("node3", "node1,node2"), ("node1", "node3")] {
         let mut run = site.begin_maintenance(machine, hosts);
         for host in hosts.split(',') {
@@ -80,7 +99,7 @@ pub fn maintenance(arguments: &Arguments) -> Result<Value> {
 
 /// Saturates processors, storage and links, and fails if Ceph marks an OSD down.
 pub fn overload(arguments: &Arguments) -> Result<Value> {
-    let site = start(arguments)?;
+    let site = start(arguments, Release::Own)?;
     let seconds = arguments.seconds.unwrap_or(OVERLOAD_S);
     // The epoch rises at the start and at the end of an election.
     let elections = || {
@@ -89,7 +108,7 @@ pub fn overload(arguments: &Arguments) -> Result<Value> {
             .unwrap_or_default()
             / 2
     };
-    let (elections_before, epoch) = (elections(), site.admin().json(OSD_MAP)["epoch"].as_u64());
+    let (elections_before, epoch) = (elections(), osd_epoch(&site));
     for node in NODES {
         site.on(node)
             .run(&format!("peer={}\n{STRESS}", address(next(node))));
@@ -100,11 +119,7 @@ pub fn overload(arguments: &Arguments) -> Result<Value> {
     site.on_all("systemctl stop 'stress-*'; tc qdisc delete dev eth0 root");
     site.await_health();
 
-    let map = site.admin().json(OSD_MAP);
-    let marked_down = items(&map["osds"])
-        .iter()
-        .filter(|osd| osd["down_at"].as_u64() > epoch)
-        .count();
+    let marked_down = marked_down_since(&site, epoch).len();
     let figures = json!({
         "seconds": seconds,
         "link_mbit_s": link[0]["bytes"].as_u64().map(|bytes| bytes / 125_000 / seconds),

@@ -2,9 +2,11 @@
 //!
 //! `outages` has the failures that no guest may notice, and `dead_host` those that end in a failover. Each row gets new
 //! clusters from `scene`. The longest outage runs beside the others; the timed rows come last and run alone.
-//! `ceph` has the rows with storage on the hosts.
+//! `ceph` has the rows with storage on the hosts, and `ceph_guest` those that add a guest.
 
 mod ceph;
+mod ceph_encryption;
+mod ceph_guest;
 mod dead_host;
 mod outages;
 pub mod scene;
@@ -15,6 +17,7 @@ use std::thread::ScopedJoinHandle;
 use anyhow::{Result, anyhow, ensure};
 use clap::ValueEnum;
 use drover_chaos_cluster::network::Link;
+use drover_chaos_cluster::storage_site::Release;
 use serde_json::{Map, Value, json};
 
 use self::outages::Outage;
@@ -25,7 +28,7 @@ const MADE_BY: &str = "cargo xtask bench failover";
 /// The options.
 #[derive(clap::Args)]
 pub struct Arguments {
-    /// Hosts that die, for each side of a row
+    /// Hosts that die, for each side of a row, and pairs of runs that measure throughput
     #[arg(long, value_name = "N", default_value_t = 5, value_parser = clap::value_parser!(u32).range(1..=100))]
     runs: u32,
     /// Only these rows
@@ -57,9 +60,18 @@ enum Row {
     CephPowerCut,
     CephMaintenance,
     CephOverload,
+    CephGuest,
+    #[value(name = "ceph-guest-13")]
+    CephGuestOnDebian13,
 }
 
-const CEPH_ROWS: [Row; 3] = [Row::CephPowerCut, Row::CephMaintenance, Row::CephOverload];
+const CEPH_ROWS: [Row; 5] = [
+    Row::CephPowerCut,
+    Row::CephMaintenance,
+    Row::CephOverload,
+    Row::CephGuest,
+    Row::CephGuestOnDebian13,
+];
 
 /// The name of a row, and its figures or why it has none.
 type Outcome = (String, Result<Value>);
@@ -83,6 +95,8 @@ impl Row {
             Self::CephPowerCut => return ceph::power_cuts(arguments),
             Self::CephMaintenance => return ceph::maintenance(arguments),
             Self::CephOverload => return ceph::overload(arguments),
+            Self::CephGuest => return ceph_guest::measure(arguments, Release::Own),
+            Self::CephGuestOnDebian13 => return ceph_guest::measure(arguments, Release::Debian13),
         };
         outages::measure(arguments, outage)
     }

@@ -1,7 +1,8 @@
 # Machines of their own on one bridge, each with this machine's programs and an init system of its own. They end with this shell.
 # usage: lab.sh FOLDER GROUP NAME=ADDRESS…    FOLDER/installed has what is to be installed, FOLDER/shared is a folder that all machines have.
 # GROUP is the control group below which they have theirs. FOLDER/layer, if it exists, links to a result of layer.sh;
-# the machines' root folders then also have the content of FOLDER/programs.
+# the machines' root folders then also have the content of FOLDER/programs. FOLDER/machines/NAME/system, if it exists, links to
+# a result of root.sh, which that machine has instead of the layer and this machine's root folder.
 # A line NAME=ADDRESS in the pipe FOLDER/boot boots a new machine, or one that is off; FOLDER/machines/NAME/init is then written anew.
 set -eu
 folder=$1 group=$2

@@ -1,4 +1,4 @@
-# One machine's first process: a root folder over this machine's own, devices, and then the init system.
+# One machine's first process: a root folder over this machine's own or another release's, devices, and then the init system.
 set -eu
 folder=$1 name=$2 address=$3
 base=$folder/machines/$name
@@ -7,8 +7,11 @@ here=$(dirname "$0")
 rm -rf "$base/work"
 mkdir -p "$base/changes" "$base/work" "$base/disks" "$root"
 mount --make-rprivate /
-lower=/
-if [ -e "$folder/layer" ]; then
+lower=/ system= packages=$folder/layer
+if [ -e "$base/system" ]; then
+  system=$base/system packages=$base/system
+  lower=$folder/programs:$system
+elif [ -e "$folder/layer" ]; then
   # One lower folder must not lie within another, so the layer becomes a file system of its own.
   mkdir -p "$base/layer" "$folder/programs"
   mount -t overlay overlay -o "lowerdir=$folder/layer:$folder/programs" "$base/layer"
@@ -56,7 +59,7 @@ for place in block class/block; do mount -t tmpfs -o mode=755 tmpfs "$root/sys/$
 mkdir -p "$root/run/lab/disks"
 mount --bind "$base/disks" "$root/run/lab/disks"
 losetup=$(realpath "$(command -v losetup)")
-install "$losetup" "$here/device.sh" "$root/run/lab/"
+install "$system$losetup" "$here/device.sh" "$root/run/lab/"
 install "$here/losetup.sh" "$root$losetup"
 install "$here/disk.sh" "$root/usr/sbin/lab-disk"
 # The kernel's boot id never changes. The agent's unit has a /proc of its own.
@@ -86,12 +89,12 @@ Type=oneshot
 RemainAfterExit=yes
 ExecStart=/usr/sbin/lab-disk attach-all
 END
-# Only what the layer or a test has enabled starts at boot, not the services of this machine.
+# Only Ceph and what a test has enabled start at boot, not the services of this machine.
 rm -rf "$units/machine.target.wants"
 mkdir "$units/machine.target.wants"
 ln -s ../lab-disks.service "$units/machine.target.wants/"
 wants=etc/systemd/system/multi-user.target.wants
-for unit in "$folder/layer/$wants"/ceph*.target "$base/changes/$wants"/*; do
+for unit in "$packages/$wants"/ceph*.target "$base/changes/$wants"/*; do
   if [ -L "$unit" ]; then cp -Pf "$unit" "$units/machine.target.wants/"; fi
 done
 : > "$root/etc/fstab"

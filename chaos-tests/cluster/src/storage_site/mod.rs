@@ -7,12 +7,15 @@
 //! The cluster does not know the writers, so the site moves them: when a host is drained, or has been declared down.
 //! A power cut keeps the page cache, so it cannot show whether Ceph syncs its disks.
 
+mod capture;
 mod power;
+mod release;
 mod shell;
 mod site;
 mod writer;
 
-pub use power::Failover;
+pub use power::{Failover, OWN_CONTEXT};
+pub use release::Release;
 pub use shell::{Running, Shell, await_state, items, log};
-pub use site::{NEEDS, NODES, Site, address, next};
+pub use site::{NODES, Site, address, next};
 pub use writer::{Progress, Writer};

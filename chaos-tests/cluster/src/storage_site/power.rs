@@ -11,7 +11,7 @@ use super::site::{INSTALL, Site, address, next};
 use crate::await_within;
 
 /// A context with only the machine's own controller, so that `ctl` does not wait for a dead one.
-const OWN_CONTEXT: &str = "/etc/drover/own.json";
+pub const OWN_CONTEXT: &str = "/etc/drover/own.json";
 /// The precision of the time at which a host is seen down.
 const DOWN_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
@@ -56,8 +56,6 @@ impl Site {
     /// starts the script `meanwhile` right after the cut, which must succeed.
     pub fn lose(&mut self, host: &str, meanwhile: &str) -> Failover {
         let heir = next(host);
-        let own = json!({"controllers": [format!("{}:7001", address(heir))]});
-        self.on(heir).edit("/etc/drover/context.json", OWN_CONTEXT, &own);
         let quorum = self.on(heir).json("ceph quorum_status --format json");
         let lost = self
             .writers
@@ -66,10 +64,7 @@ impl Site {
             .expect("the host has a writer");
         self.take_longest_stall();
 
-        let cut = Instant::now();
-        self.cut_power(host);
-        let job = self.on(heir).spawn(meanwhile);
-        self.await_down(host, heir, cut);
+        let (cut, job) = self.cut_until_down(host, meanwhile);
         let host_down = cut.elapsed();
         self.writers[lost].run_on(&self.lab, heir);
         let longest_stall = self.take_longest_stall();
@@ -82,6 +77,19 @@ impl Site {
         log(&format!("{host}: {failover:?}"));
         job.finish();
         failover
+    }
+
+    /// Cuts a host's power, starts the script `meanwhile` on the next host, and waits until the cluster has declared the host down.
+    /// Returns the time of the cut, and the script. The next host has [`OWN_CONTEXT`] afterwards.
+    pub fn cut_until_down(&mut self, host: &str, meanwhile: &str) -> (Instant, Running) {
+        let heir = next(host);
+        let own = json!({"controllers": [format!("{}:7001", address(heir))]});
+        self.on(heir).edit("/etc/drover/context.json", OWN_CONTEXT, &own);
+        let cut = Instant::now();
+        self.cut_power(host);
+        let job = self.on(heir).spawn(meanwhile);
+        self.await_down(host, heir, cut);
+        (cut, job)
     }
 
     fn await_down(&self, host: &str, asked: &str, cut: Instant) {

@@ -1,35 +1,23 @@
 //! Sets the machines up, checks Ceph and the writers, and describes a failure.
 
+use std::os::unix::fs::symlink;
 use std::path::Path;
 use std::process::Command;
 use std::thread;
 use std::time::Duration;
 
 use drover_capabilities::Capability;
-use drover_emulated_host::cache_dir;
 use drover_vmm_config::served::DiskName;
 use serde_json::Value;
 use tempfile::TempDir;
 
+use super::release::{Release, lab_cache};
 use super::shell::{Shell, await_state, items, log};
 use super::writer::{VOLUME_MIB, Writer};
 use crate::lab::{Lab, repository, token_in};
 
 /// The machines. Each has the empty disk `/dev/nvme1n1`.
 pub const NODES: [&str; 3] = ["node1", "node2", "node3"];
-/// What a site needs from this machine.
-pub const NEEDS: [Capability; 10] = [
-    Capability::Namespaces,
-    Capability::Ip,
-    Capability::Nft,
-    Capability::Tun,
-    Capability::Systemd,
-    Capability::Cgroup2,
-    Capability::Dpkg,
-    Capability::Restic,
-    Capability::LoopDevice,
-    Capability::Ceph,
-];
 /// Drover's problems that say nothing about data or daemons. Monitors take a starved machine for a wrong clock, and
 /// share this machine's disk.
 const HARMLESS: [&str; 3] = ["clocks", "monitor_near_full", "noout_denied"];
@@ -69,13 +57,21 @@ pub struct Site {
 
 impl Site {
     /// Boots machines on which Ceph's packages are installed, and Drover's are in the working folder. `xtask` makes those.
-    pub fn boot(binaries: &Path, probe: &Path, xtask: &Path) -> Self {
+    pub fn boot(binaries: &Path, probe: &Path, xtask: &Path, release: Release) -> Self {
+        let (folder, system) = (Lab::new_folder(binaries, probe), release.files());
+        match release {
+            Release::Own => symlink(system, folder.path().join("layer")).expect("a link"),
+            Release::Debian13 => {
+                for node in NODES {
+                    Lab::set_system(folder.path(), node, &system);
+                }
+            }
+        }
         log("preparing the packages");
-        let folder = Lab::new_folder(binaries, probe);
         let staged = Command::new("sh")
             .arg(repository().join("chaos-tests/cluster/src/storage_site/stage.sh"))
             .arg(folder.path())
-            .arg(cache_dir().expect("a cache folder").join("lab"))
+            .arg(lab_cache())
             .arg(xtask)
             .output()
             .expect("sh starts");

@@ -1,4 +1,4 @@
-# Gives a lab's folder Ceph's layer, Drover's packages, and the programs in FOLDER/installed/target/release.
+# Gives a lab's folder Drover's packages, and the programs in FOLDER/installed/target/release.
 # usage: stage.sh FOLDER CACHE XTASK
 #
 # The programs are large, so all machines share one copy, and they are taken out of the packages.
@@ -10,15 +10,13 @@ built=$folder/installed/target/release
 programs="bin/ctl bin/drover-agent bin/drover-backup bin/drover-vmm lib/drover/drover-controller share/drover/probe"
 umask 022
 
-layer=$(unshare --mount sh "$here/../lab/layer.sh" "$cache" ceph-mon ceph-mgr ceph-osd fdisk)
-ln -s "$layer" "$folder/layer"
-
 for file in $programs; do
   mkdir -p "$folder/programs/usr/${file%/*}"
   ln "$built/${file##*/}" "$folder/programs/usr/$file"
 done
 cp "$here/prepare.sh" "$here/ssh.sh" "$here/without-kvm.sh" "$folder/installed/"
 
+mkdir -p "$cache"
 exec 9> "$cache/lock"
 flock 9
 cd "$here/../../../.."

@@ -17,6 +17,8 @@ use crate::served_disk::{call, connect, handshake, request};
 
 /// The size of a writer's volume. After 54 minutes it overwrites its oldest blocks.
 pub(super) const VOLUME_MIB: u64 = 64;
+/// Alternates with the block's number in each block.
+pub(super) const MARKER: &str = "written through a volume";
 const BLOCK_BYTES: usize = 4096;
 const BLOCKS: u64 = (VOLUME_MIB << 20) / BLOCK_BYTES as u64;
 /// The longest read that the disk process accepts.
@@ -169,7 +171,8 @@ fn offset(number: u64) -> u64 {
 }
 
 fn block(number: u64) -> Vec<u8> {
-    (!number).to_be_bytes().repeat(BLOCK_BYTES / 8)
+    let pattern = [MARKER.as_bytes(), &number.to_be_bytes()[..]].concat();
+    pattern.into_iter().cycle().take(BLOCK_BYTES).collect()
 }
 
 /// Writes until the connection ends. `asked` is the time of the first attempt at the next write.

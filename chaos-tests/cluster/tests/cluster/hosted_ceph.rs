@@ -9,12 +9,15 @@ mod join;
 mod maintenance;
 mod outages;
 mod quick_start;
+mod upgrade;
+
+use std::path::PathBuf;
 
 use drover_capabilities::require;
 use drover_chaos_cluster::lab::test_programs;
 use drover_chaos_cluster::machine::target_dir;
-use drover_chaos_cluster::storage_site::{NEEDS, Site, items, log};
-use serde_json::Value;
+use drover_chaos_cluster::storage_site::{Release, Site, items, log};
+use serde_json::{Value, json};
 
 const RUNBOOK: &str = "runbooks/ceph.md";
 const STATUS: &str = "ctl ceph status";
@@ -23,21 +26,21 @@ const LONG_LEASE: &str = "ctl cluster set --lease 10s";
 
 type Step = (&'static str, fn(&mut Site));
 
+fn xtask() -> PathBuf {
+    target_dir().expect("a target folder").join("debug/xtask")
+}
+
 /// Machines without Drover; `None` if the test is skipped.
-fn machines() -> Option<Site> {
-    require(&NEEDS).then(|| {
+fn machines(release: Release) -> Option<Site> {
+    require(&release.needs()).then(|| {
         let (binaries, probe) = test_programs();
-        Site::boot(
-            &binaries,
-            &probe,
-            &target_dir().expect("a target folder").join("debug/xtask"),
-        )
+        Site::boot(&binaries, &probe, &xtask(), release)
     })
 }
 
 /// A cluster without Ceph; `None` if the test is skipped.
 fn cluster() -> Option<Site> {
-    let site = machines()?;
+    let site = machines(Release::Own)?;
     site.form_cluster();
     site.admin().run(LONG_LEASE);
     Some(site)
@@ -58,6 +61,30 @@ fn run_with_writers(mut site: Site, steps: &[Step]) {
         }
     }
     assert_eq!(site.count_writes().1, 0, "flushed writes are lost");
+}
+
+/// Waits until no problem is listed, except for this machine's lack of kernel features or of disk space.
+fn await_no_problems(site: &Site) {
+    let admin = site.admin();
+    site.await_health();
+    admin.await_ceph(|ceph| {
+        items(&ceph["problems"])
+            .iter()
+            .all(|problem| problem["code"] == "monitor_near_full")
+    });
+    admin.await_json("ctl alert list -o json", |alerts| {
+        items(alerts)
+            .iter()
+            .all(|alert| alert["kind"] == "host_feature" || mentions(&alert["subject"], "/monitor_near_full"))
+    });
+    let health = admin.run("ceph health");
+    assert!(!health.contains("mgr module"), "{health}");
+    assert_eq!(admin.json("ceph osd pool ls --format json"), json!(["drover"]));
+}
+
+/// The test in [`upgrade`] shows that the capture finds the markers without encryption.
+fn no_plaintext(site: &mut Site) {
+    assert_eq!(site.count_markers(), 0, "a volume's data was sent in plaintext");
 }
 
 /// Waits until Ceph's own map has the flag `noout` on exactly these OSDs.

@@ -43,7 +43,7 @@ const KEPT: [(&str, &[&str]); 4] = [
 ];
 
 /// Puts a release's packages into `folder` of the machines' working folder.
-fn make_released_packages(site: &Site, commit: &str, folder: &str) {
+pub fn make_released_packages(site: &Site, commit: &str, folder: &str) {
     let folder = site.lab.working_dir().join(folder);
     std::fs::create_dir_all(&folder).expect("a folder");
     let made = Command::new("sh")

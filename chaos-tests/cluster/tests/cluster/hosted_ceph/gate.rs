@@ -1,14 +1,17 @@
 //! Drains and maintenance runs wait for the managed Ceph, and a validation tests its fencing.
 
+use std::process::Command;
 use std::time::{Duration, Instant};
 
-use drover_chaos_cluster::storage_site::Site;
+use drover_chaos_cluster::lab::repository;
+use drover_chaos_cluster::storage_site::{Site, items};
 
-use super::{STATUS, await_drain, await_noout, await_obstacle, cluster, run_with_writers};
+use super::{STATUS, await_drain, await_noout, await_obstacle, cluster, mentions, run_with_writers};
 use crate::quickstart::assert_has;
 
 /// Longer than the quiet period, after which a gate that ignored the recovery would open.
 const HELD_RECOVERY: Duration = Duration::from_secs(25);
+const MONITOR_DROP_INS: &str = "/run/systemd/system/ceph-mon@node3.service.d";
 
 fn dead_osd(site: &mut Site) {
     let admin = site.admin();
@@ -70,6 +73,49 @@ fn slow_recovery(site: &mut Site) {
     await_noout(site, &[]);
 }
 
+/// Restarts the monitor of node3 with a clock that is this far ahead.
+fn skew_monitor(site: &Site, offset_ms: u32) {
+    let library = format!("skew{offset_ms}.so");
+    let built = Command::new("cc")
+        .args(["-shared", "-fPIC", &format!("-DOFFSET_MS={offset_ms}"), "-o"])
+        .arg(site.lab.working_dir().join(&library))
+        .arg(repository().join("chaos-tests/cluster/tests/cluster/hosted_ceph/skew.c"))
+        .status();
+    assert!(built.expect("Rust links with cc").success());
+    site.on("node3").run(&format!(
+        "install {library} /usr/lib/; mkdir -p {MONITOR_DROP_INS}
+        printf '[Service]\\nEnvironment=LD_PRELOAD=/usr/lib/{library}\\n' > {MONITOR_DROP_INS}/skew.conf
+        systemctl daemon-reload; systemctl restart ceph-mon@node3"
+    ));
+}
+
+fn await_clock_problem(site: &Site, seconds: &str) {
+    let words = format!("mon.node3 differs from the others by {seconds} s");
+    site.admin().await_json("ctl alert list -o json", |alerts| {
+        items(alerts)
+            .iter()
+            .any(|alert| alert["severity"] == "critical" && mentions(&alert["detail"], &words))
+    });
+}
+
+/// The problem begins while the monitor still works, and lasts when it holds all requests.
+fn wrong_clock(site: &mut Site) {
+    let admin = site.admin();
+    skew_monitor(site, 500);
+    await_clock_problem(site, "0.5");
+    admin.run("ctl host drain node1 --no-wait");
+    await_obstacle(site, "node1", "the clock of mon.node3 is wrong");
+    skew_monitor(site, 2000);
+    await_clock_problem(site, "2.0");
+    // Ceph may have marked OSDs down by now, so any obstacle will do.
+    await_obstacle(site, "node1", "");
+
+    skew_monitor(site, 0);
+    await_drain(site, "node1", |drain| drain["phase"] == "empty");
+    admin.run("ctl host restore node1");
+    await_noout(site, &[]);
+}
+
 fn fencing(site: &mut Site) {
     let admin = site.admin();
     // No probe starts on a cordoned host, so the test is the same without KVM.
@@ -92,6 +138,7 @@ fn hosts_are_safe_to_reboot_only_while_ceph_can_do_without_them() {
         &[
             ("dead-osd", dead_osd),
             ("slow-recovery", slow_recovery),
+            ("wrong-clock", wrong_clock),
             ("fencing", fencing),
         ],
     );

@@ -9,6 +9,10 @@ use crate::procedure::Procedure;
 use crate::quickstart::assert_has;
 
 const CONTROLLER_CONFIG: &str = "/etc/drover/controller.json";
+const ROTATE_KEY: &str = r#"ceph auth get client.admin | sed "s|key = .*|key = $(ceph-authtool --gen-print-key)|" > rotated
+ceph auth import -i rotated; cat rotated > /etc/ceph/ceph.client.admin.keyring"#;
+/// Succeeds if this host's keyring works, and Ceph still has the rotated key.
+const HAS_ROTATED_KEY: &str = r#"test "$(ceph auth get-key client.admin)" = "$(ceph-authtool rotated --name client.admin --print-key)""#;
 
 fn restore(site: &Site, backup: &str) {
     site.on_all("systemctl stop drover-controller; rm -r /var/lib/drover/controller");
@@ -43,6 +47,16 @@ fn old_backup(site: &mut Site) {
     site.on("node3").run(&join);
     assert_eq!(reserved(), reserved_before);
     assert_eq!(osd_uuids(site), uuids);
+}
+
+/// The other hosts get the key from the cluster, and so do the new systems of the later steps.
+fn rotated_key(site: &mut Site) {
+    site.on("node1").run(ROTATE_KEY);
+    site.on("node2")
+        .await_refusal("ceph --connect-timeout 10 health", "");
+    for node in NODES {
+        site.on(node).run(&format!("ctl ceph join; {HAS_ROTATED_KEY}"));
+    }
 }
 
 /// Makes a machine with a new system a controller and a host again.
@@ -138,6 +152,7 @@ fn the_runbook_recovers_from_the_loss_of_controllers_hosts_and_all_monitors() {
         site,
         &[
             ("old-backup", old_backup),
+            ("rotated-key", rotated_key),
             ("reinstalled", reinstalled),
             ("gone-for-good", gone_for_good),
             ("all-monitors", all_monitors),

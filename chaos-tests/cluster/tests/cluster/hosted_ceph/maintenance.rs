@@ -8,18 +8,22 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use drover_chaos_cluster::Console;
-use drover_chaos_cluster::storage_site::{NODES, Site, await_state, items, log};
+use drover_chaos_cluster::storage_site::{NODES, Release, Site, await_state, items, log};
 use drover_proto::v1::ReadConsoleResponse;
 use serde_json::Value;
 
-use super::{LONG_LEASE, await_noout, machines, mentions, run_with_writers};
+use super::{LONG_LEASE, await_no_problems, await_noout, machines, mentions, run_with_writers};
 use crate::quickstart::{assert_has, section};
 
-/// A lab's machine loses its usual package sources at each boot. It must not ask for a reboot into a kernel that it cannot run.
-/// A new folder hides the journal of a dpkg that runs outside the lab meanwhile.
+/// A machine must not ask for a reboot into a kernel that it cannot run. A new folder hides the journal of a dpkg that runs outside
+/// the lab meanwhile.
+pub const HIDE_OUTSIDE: &str = "rm -rf /boot/vmlinuz-* /var/lib/dpkg/updates; mkdir /var/lib/dpkg/updates";
+/// A lab's machine loses its usual package sources at each boot.
 const USE_MIRROR: &str = r#"echo 'Dir::Etc::SourceList "/mnt/shared/mirror/sources.list";' > /etc/apt/apt.conf
-rm -rf /boot/vmlinuz-* /var/lib/dpkg/updates; mkdir /var/lib/dpkg/updates
 dpkg --install /mnt/shared/mirror/lab-kernel_1_all.deb > /dev/null"#;
+/// Replaces OpenSSL's library by a new file, as its update does.
+const REPLACE_LIBRARY: &str = r"library=$(grep -om 1 '/usr/lib/.*/libcrypto\.so[.0-9]*' /proc/$(pgrep -x ceph-osd)/maps)
+cp -p $library $library.new; mv $library.new $library";
 const CREATE_GUEST: &str = "ctl image import /usr/share/drover/probe; ctl volume create root --size 64MiB
 ctl vm create guest --image probe --cmdline 'own=4M rate=200 hz=100 disk=journal' --memory 64MiB --disk root \
 --restart on-failure --start --wait";
@@ -30,11 +34,11 @@ const STEPS_OUT: [&str; 5] = ["draining", "updating", "rebooting", "verifying", 
 
 /// Follows a run, and does what hardware and guests would: it boots the machines, and moves the writers.
 #[derive(Default)]
-struct Observer {
+pub struct Observer {
     run: Value,
     /// The steps that each host was seen in, by the time at which they began.
     steps: BTreeMap<&'static str, BTreeMap<u64, String>>,
-    booted: Vec<&'static str>,
+    pub booted: Vec<&'static str>,
 }
 
 impl Observer {
@@ -81,7 +85,7 @@ impl Observer {
     }
 
     /// Follows the run until it is paused or has ended, which must be in this state.
-    fn await_stop(&mut self, site: &mut Site, state: &str) {
+    pub fn await_stop(&mut self, site: &mut Site, state: &str) {
         loop {
             // A wait for each change keeps the polls frequent.
             let before = self.run.clone();
@@ -173,7 +177,7 @@ fn check_guest(site: &Site, before: &Console) {
 }
 
 /// Types the page's command as a service, which a reboot ends as it ends a login session. Returns the file with its output.
-fn start_run(site: &Site, machine: &str, command: &str) -> PathBuf {
+pub fn start_run(site: &Site, machine: &str, command: &str) -> PathBuf {
     site.on(machine).run(&format!(
         "systemd-run --quiet --setenv HOME --property StandardOutput=append:/mnt/shared/run.log {command}"
     ));
@@ -269,13 +273,41 @@ fn patch(site: &mut Site) {
     }
 }
 
-#[test]
-fn one_command_updates_and_reboots_all_machines_and_is_resumed_after_a_failed_update() {
-    let Some(site) = machines() else { return };
+/// Ubuntu runs needrestart like this after each update.
+fn needrestart(site: &mut Site) {
+    let node = site.on("node2");
+    let daemons = || node.run("pgrep -x 'ceph-(mon|mgr|osd)'");
+    let before = daemons();
+    assert_eq!(before.lines().count(), 3);
+    node.run(REPLACE_LIBRARY);
+    let said = node.run("needrestart -l -r a");
+    let (_, deferred) = said
+        .split_once("restarts being deferred")
+        .expect("needrestart has noticed the library");
+    for unit in ["ceph-mon@node2", "ceph-mgr@node2", "ceph-osd@1"] {
+        assert_has(deferred, unit);
+    }
+    assert_eq!(daemons(), before);
+}
+
+fn maintain(release: Release) {
+    let Some(site) = machines(release) else { return };
     site.lab.on("node1", include_str!("mirror.sh"));
+    site.on_all(HIDE_OUTSIDE);
     site.on_all(USE_MIRROR);
     site.form_cluster();
     site.admin().run(LONG_LEASE);
     site.join_ceph();
-    run_with_writers(site, &[("patch", patch)]);
+    await_no_problems(&site);
+    run_with_writers(site, &[("patch", patch), ("needrestart", needrestart)]);
+}
+
+#[test]
+fn one_command_updates_and_reboots_all_machines_and_is_resumed_after_a_failed_update() {
+    maintain(Release::Own);
+}
+
+#[test]
+fn on_debian_13_one_command_updates_and_reboots_all_machines() {
+    maintain(Release::Debian13);
 }

@@ -1,8 +1,9 @@
 //! Outages from which Ceph returns by itself.
 
-use drover_chaos_cluster::storage_site::{NODES, Site};
+use drover_chaos_cluster::storage_site::{NODES, Site, items};
+use serde_json::Value;
 
-use super::{STATUS, await_noout, cluster, run_with_writers};
+use super::{STATUS, await_noout, cluster, mentions, run_with_writers};
 
 /// An OSD exits with code 0 when it has been marked down too often. Debian's unit allows only three starts.
 fn link_failures(site: &mut Site) {
@@ -20,6 +21,26 @@ fn link_failures(site: &mut Site) {
         node.retry("systemctl kill --kill-who main --signal KILL ceph-osd@2");
         await_restart(count);
     }
+}
+
+/// The agent of node3 starts without a way to Ceph, as on a host outside its network. The daemons of node3 keep theirs.
+fn outside_network(site: &mut Site) {
+    site.move_writers_from("node3");
+    site.on("node3").run(
+        "nft 'add table inet outside; add chain inet outside output { type filter hook output priority 0; }'
+        nft 'add rule inet outside output meta skuid drover tcp dport { 3300, 6800-6999 } drop'
+        systemctl restart drover-agent",
+    );
+    let is_unusable = |alert: &Value| alert["kind"] == "pool_unusable";
+    site.admin().await_json("ctl alert list -o json", |alerts| {
+        items(alerts)
+            .iter()
+            .any(|alert| is_unusable(alert) && mentions(&alert["remedy"], "node3 can reach"))
+    });
+    site.on("node3").run("nft delete table inet outside");
+    site.admin().await_json("ctl alert list -o json", |alerts| {
+        !items(alerts).iter().any(is_unusable)
+    });
 }
 
 fn no_controllers(site: &mut Site) {
@@ -95,6 +116,7 @@ fn ceph_returns_by_itself_after_outages_of_links_controllers_and_power() {
         site,
         &[
             ("link-failures", link_failures),
+            ("outside-network", outside_network),
             ("no-controllers", no_controllers),
             ("two-hosts", two_hosts),
             ("power-cut", power_cut),

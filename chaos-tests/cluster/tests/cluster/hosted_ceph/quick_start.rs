@@ -5,10 +5,10 @@
 
 use drover_capabilities::{Capability, require};
 use drover_chaos_cluster::lab::token_in;
-use drover_chaos_cluster::storage_site::{NODES, Site, await_state};
+use drover_chaos_cluster::storage_site::{NODES, Release, Site, await_state};
 use drover_probe::report::{DiskFound, Second};
 
-use super::{LONG_LEASE, STATUS, machines, run_with_writers};
+use super::{LONG_LEASE, STATUS, await_no_problems, machines, no_plaintext, run_with_writers};
 use crate::quickstart::{assert_has, section};
 
 const SHOW: &str = "ctl vm show linux -o json";
@@ -82,7 +82,6 @@ fn await_guest(site: &Site, hosts: &[&str]) -> (String, u64) {
 }
 
 fn start_vm(site: &Site) {
-    site.await_health();
     if site.has_kvm {
         let said = site.admin().run("ctl cluster validate");
         assert_has(&said, "Ceph fences a lost writer");
@@ -144,12 +143,11 @@ fn power_cuts(site: &mut Site) {
     assert!(has_lost_leader, "the leading monitor was never lost");
 }
 
-#[test]
-fn the_page_leads_to_volumes_that_survive_the_loss_of_each_host() {
+fn follow_the_page(release: Release) {
     if !require(&[Capability::Ssh]) {
         return;
     }
-    let Some(site) = machines() else { return };
+    let Some(site) = machines(release) else { return };
     type_section(&site, "Install", "");
     let token = token_in(&type_section(&site, "Create the cluster", ""));
     type_section(&site, "Add the other machines", &token);
@@ -170,6 +168,20 @@ fn the_page_leads_to_volumes_that_survive_the_loss_of_each_host() {
         &site.admin().run("ceph osd pool ls detail"),
         "replicated size 3 min_size 2",
     );
+    await_no_problems(&site);
     start_vm(&site);
-    run_with_writers(site, &[("power-cuts", power_cuts)]);
+    run_with_writers(
+        site,
+        &[("no-plaintext", no_plaintext), ("power-cuts", power_cuts)],
+    );
+}
+
+#[test]
+fn the_page_leads_to_volumes_that_survive_the_loss_of_each_host() {
+    follow_the_page(Release::Own);
+}
+
+#[test]
+fn on_debian_13_the_page_leads_to_volumes_that_survive_the_loss_of_each_host() {
+    follow_the_page(Release::Debian13);
 }
