@@ -7,9 +7,10 @@ use crate::quickstart::assert_has;
 
 const JOIN: &str = "ctl ceph join /dev/nvme1n1";
 const WIPE: &str = "ctl ceph join /dev/nvme1n1 --wipe";
+const ADD_PATH: &str = "losetup --find --show --partscan /run/lab/disks/nvme1n1";
 const DIGEST: &str = "sync /dev/nvme1n1; cksum /run/lab/disks/nvme1n1";
 
-fn refuse_disks(site: &Site) {
+fn refuse_disks(site: &Site, second_path: &str) {
     let node = site.on("node1");
     node.run("mv /usr/bin/ceph-mgr /root/");
     node.await_refusal(JOIN, "apt install ceph-mgr");
@@ -18,6 +19,10 @@ fn refuse_disks(site: &Site) {
     node.run("mke2fs -q -t ext4 /dev/nvme1n1; mkdir /mnt/disk; mount -o ro,noload /dev/nvme1n1 /mnt/disk");
     let before = node.run(DIGEST);
     node.await_refusal(WIPE, "is mounted at /mnt/disk");
+    node.await_refusal(
+        &format!("ctl ceph join {second_path} --wipe"),
+        "is mounted at /mnt/disk",
+    );
     node.run("umount /mnt/disk");
     node.await_refusal(
         &format!("exec 3<> /dev/nvme1n1; {WIPE} 3<&-; true"),
@@ -43,9 +48,26 @@ fn join_with_kills(site: &Site, host: &str, arguments: &str, steps: &[&str]) -> 
     said
 }
 
+/// osd.0 starts with both paths to its disk, and when the second one has gone.
+fn use_either_path(site: &Site, second_path: &str) {
+    let node = site.on("node1");
+    node.run(&format!("test -b {second_path}p1 && systemctl stop ceph-osd@0"));
+    let said = node.run(&format!("ctl ceph join {second_path} --wipe"));
+    assert!(
+        said.contains("osd.0 is up on node1") && !said.contains("formatting"),
+        "{said}"
+    );
+    node.run(&format!(
+        "systemctl stop ceph-osd@0; losetup --detach {second_path}"
+    ));
+    assert_has(&node.run(JOIN), "osd.0 is up on node1");
+}
+
 /// Afterwards osd.0 and osd.1 are on the disks of node1 and node2, and osd.2 is in a file of node3.
 pub fn set_up(site: &Site) {
-    refuse_disks(site);
+    let second_path = site.on("node1").run(ADD_PATH);
+    let second_path = second_path.trim();
+    refuse_disks(site, second_path);
     let memory_mib = site.admin().json("ctl host show node1 -o json")["memory_mib"].as_u64();
 
     let founding = [
@@ -78,6 +100,7 @@ pub fn set_up(site: &Site) {
         renamed.contains("osd.0 is up on node1") && !renamed.contains("formatting"),
         "{renamed}"
     );
+    use_either_path(site, second_path);
     assert_eq!(osd_uuids(site), uuids);
 
     // A host without a controller has no other credentials.
