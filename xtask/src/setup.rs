@@ -442,6 +442,8 @@ fn apt_get(words: &[&str]) -> Outcome<Command> {
         return Err("Only root can install packages, and there is no sudo.".to_owned());
     };
     command.args(["DEBIAN_FRONTEND=noninteractive", "apt-get", "-q", "-y"]);
+    // A machine that has just booted may be installing its own updates.
+    command.args(["-o", "DPkg::Lock::Timeout=300"]);
     command.args(words);
     Ok(command)
 }
