@@ -191,8 +191,11 @@ impl Disk {
         self.other_paths.iter().try_for_each(Self::forget_partitions)?;
         self.contents.overwrite(&self.path, uuid)?;
         for other in &self.other_paths {
+            // Each path has its own page cache, which may still have the old table.
+            let path = node(&other.sys);
+            let _ = tools::run(&["blockdev", "--flushbufs", &path]);
             // This fails for an offline path, and for another blank disk with the same ID.
-            let _ = tools::run(&["partx", "--update", &node(&other.sys)]);
+            let _ = tools::run(&["partx", "--update", &path]);
         }
         Ok(())
     }
