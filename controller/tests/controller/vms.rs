@@ -190,3 +190,19 @@ async fn io_limits_are_rejected_before_forwarding_at_an_older_feature_level() {
         );
     }
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn answer_to_a_host_change_counts_its_vms() {
+    let (cluster, leader) = start().await;
+    let (mut admin, mut host1) = (user(&cluster, leader), agent(&cluster, leader, "host1"));
+    admin.create_vm(create("vm1")).await.unwrap();
+    desired(&mut host1, "host1", |desired| !desired.vms.is_empty()).await;
+    let request = v1::CordonHostRequest {
+        name: "host1".into(),
+        ..Default::default()
+    };
+    let host = admin.cordon_host(request).await.unwrap().into_inner();
+    assert!(host.cordon.is_some());
+    assert_eq!(host.vms, 1);
+    assert!(host.used_memory_mib > 0 && host.used_vcpus > 0, "{host:?}");
+}

@@ -147,15 +147,15 @@ pub(crate) fn with_usage(api: &Shared, state: &State, hosts: &Hosts<'_>, host: &
     shown
 }
 
-/// Adds the status to the response of a change, if that is a VM or a host.
+/// Adds the status to the response of a change, if that is a VM or a host. A host also gets its usage.
 pub(super) fn add_status(api: &Shared, caller: &Caller, response: &mut dyn Any) {
     if let Some(vm) = response.downcast_mut::<Vm>() {
         vm.status = Some(api.read_for(caller, |state| vms::status(state, vm)));
     } else if let Some(host) = response.downcast_mut::<Host>() {
         api.read_for(caller, |state| {
             if state.host(name_of(host)).is_some() {
-                host.status = Some(Hosts::new(state).status(host));
-                drains::mark_remaining_vms(state, host);
+                let used = state.usage(name_of(host));
+                *host = with_usage(api, state, &Hosts::new(state), host, used);
             }
         });
     }
