@@ -93,6 +93,27 @@ impl Tx<'_> {
         }
     }
 
+    /// Removes a VM whose shutdown was withdrawn from the effect that [`Self::note_drain_stop`] has recorded.
+    pub(crate) fn forget_drain_stop(&mut self, host: &str, vm: &str) {
+        let Some(drain) = self.drain_mut(host) else {
+            return;
+        };
+        let subject = format!("vm/{vm}");
+        drain.side_effects.retain_mut(|effect| {
+            if effect.kind() != SideEffectKind::VmsStopped {
+                return true;
+            }
+            // A long list names only its first subjects, but counts all.
+            let has_unlisted =
+                usize::try_from(effect.subject_count).is_ok_and(|all| all > effect.subjects.len());
+            if has_unlisted || effect.subjects.contains(&subject) {
+                effect.subjects.retain(|listed| *listed != subject);
+                effect.subject_count = effect.subject_count.saturating_sub(1);
+            }
+            effect.subject_count > 0
+        });
+    }
+
     fn add_to_drain(&mut self, host: &str, effects: Vec<SideEffect>) {
         if let Some(drain) = self
             .state

@@ -14,8 +14,8 @@
 
 use drover_proto::v1::{
     AbortDrainRequest, Cordon, CordonHostRequest, Drain, DrainHostRequest, DrainPhase, DrainedVm, EndDrain,
-    Host, HostState, MaintenanceState, NoteDrain, OnStuck, Reason, RestoreHostRequest, ShutdownVm, StartVm,
-    UncordonHostRequest, Vm,
+    Host, HostState, MaintenanceState, NoteDrain, OnStuck, Reason, RestoreHostRequest, ShutdownVm,
+    UncordonHostRequest, Vm, VmState,
 };
 use drover_proto::{ApiError, Code};
 
@@ -449,13 +449,12 @@ impl Tx<'_> {
         let is_leaving = is_own_drain(name, drain);
         for entry in stopped {
             // The start fails if the VM is being deleted.
-            if self
-                .start_vm(&StartVm {
-                    name: entry.vm.clone(),
-                })
-                .is_ok()
-                && level >= DEPARTURES
-            {
+            if self.start_after(&entry.vm, Some(name)).is_ok() && level >= DEPARTURES {
+                let still_runs =
+                    |vm: &Vm| occupies(vm) && host_of(vm) == name && vm.state() != VmState::Stopping;
+                if level >= WITHDRAWN_SHUTDOWNS && self.state.vm(&entry.vm).is_some_and(still_runs) {
+                    self.forget_drain_stop(name, &entry.vm);
+                }
                 let vm = self.vm_mut(&entry.vm);
                 if level < WITHDRAWN_SHUTDOWNS {
                     // Mark the VM as restarting, or a shutdown still in progress would count as the guest's own power-off.

@@ -26,7 +26,9 @@ use crate::apply::{Applied, Tx, bounded, reason};
 use crate::conflicts::{Intent, check_free};
 use crate::event_kind;
 use crate::fields::{quoted, truncate};
-use crate::levels::{ALL_CONFLICTS, FAILOVER, HOST_DATA, LOST_SHUTDOWNS, PENDING_DETACHES};
+use crate::levels::{
+    ALL_CONFLICTS, FAILOVER, HOST_DATA, LOST_SHUTDOWNS, PENDING_DETACHES, WITHDRAWN_SHUTDOWNS,
+};
 use crate::limits::{
     IO_PATH_BYTES_MAX, MAC_CHARS, NAME_BYTES_MAX, NIC_ADDRESSES_MAX, SLOTS_MAX, assignable_slots,
 };
@@ -491,6 +493,10 @@ impl Tx<'_> {
             return self.stop(name);
         }
         if vm.state() != VmState::Stopping {
+            let cancelled = match vm.restarting && self.state.feature_level >= WITHDRAWN_SHUTDOWNS {
+                true => ", which cancels its pending restart",
+                false => "",
+            };
             let vm = self.vm_mut(name);
             (vm.desired_running, vm.restarting) = (false, false);
             self.press_power_button(name, asked.force_after_ms);
@@ -498,7 +504,7 @@ impl Tx<'_> {
             self.vm_event(
                 event_kind!("vm.shutdown"),
                 name,
-                format!("{caller} requested a shutdown of {name}"),
+                format!("{caller} requested a shutdown of {name}{cancelled}"),
             );
         }
         Ok(self.vm_response(name, true))
@@ -526,7 +532,7 @@ impl Tx<'_> {
             return self.stop(name);
         }
         // If the host is lost, failover starts the next run, after waiting for the BMC and the grace period.
-        check_restartable(vm)?;
+        check_restartable(self.state, vm)?;
         let (kind, action) = match self.state.shutdown() {
             Some(_) => (event_kind!("vm.stop"), "stop"),
             None => (event_kind!("vm.restarting"), "restart"),

@@ -134,6 +134,11 @@ impl Tx<'_> {
     }
 
     pub(crate) fn start_vm(&mut self, StartVm { name }: &StartVm) -> Applied {
+        self.start_after(name, None)
+    }
+
+    /// Starts the VM for the caller, or else because the drain of `drained_host` has shut it down.
+    pub(crate) fn start_after(&mut self, name: &str, drained_host: Option<&str>) -> Applied {
         let vm = self.known_vm("name", name)?;
         check_free(Intent::Change, "name", vm)?;
         check_runs_nowhere_else("name", vm)?;
@@ -141,6 +146,7 @@ impl Tx<'_> {
         check_no_cancelled_restore(self.state, vm)?;
         check_no_lost_volumes(vm)?;
         let (state, is_desired) = (vm.state(), vm.desired_running);
+        let withdraws = occupies(vm) && vm.shutdown != 0 && state != VmState::Stopping;
         self.replace_lost_variables(name)?;
         if is_desired && state != VmState::Failed {
             // A user's start does not wait for the start delay.
@@ -163,11 +169,13 @@ impl Tx<'_> {
             self.set_vm_state(name, VmState::Pending, None);
         }
         let caller = self.caller;
-        self.vm_event(
-            event_kind!("vm.start"),
-            name,
-            format!("{caller} requested to start {name}"),
-        );
+        let message = match (drained_host, withdraws) {
+            (Some(host), true) => format!("the shutdown of {name} for the drain of {host} is withdrawn"),
+            (Some(host), false) => format!("{name} starts again after its shutdown for the drain of {host}"),
+            (None, true) => format!("{caller} withdrew the shutdown of {name}"),
+            (None, false) => format!("{caller} requested to start {name}"),
+        };
+        self.vm_event(event_kind!("vm.start"), name, message);
         Ok(self.vm_response(name, true))
     }
 

@@ -21,7 +21,7 @@ use crate::fields::invalid;
 use crate::limits::WITHDRAWN_SHUTDOWN_MS;
 use crate::reasons::stored;
 use crate::scheduling::placement::check_next_run;
-use crate::state::{host_of, occupies, spec_of};
+use crate::state::{State, host_of, occupies, spec_of};
 
 impl Tx<'_> {
     pub(crate) fn restart_vm(&mut self, asked: &RestartVmRequest) -> Applied {
@@ -34,7 +34,7 @@ impl Tx<'_> {
             return Err(invalid("force_after_ms", message));
         }
         let vm = self.known_vm("name", name)?;
-        check_restartable(vm)?;
+        check_restartable(self.state, vm)?;
         match vm.state() {
             VmState::Starting | VmState::Running | VmState::Paused => {}
             // Starts a failed VM. VMs in the other states are already waiting for their next run.
@@ -91,11 +91,19 @@ pub(crate) fn withdraw_shutdown(vm: &mut Vm, now_ms: u64) {
 }
 
 /// Rejects the restart of a stopped or held VM, which needs `StartVm`. Restarts therefore need no admission control.
-pub(super) fn check_restartable(vm: &Vm) -> Result<(), ApiError> {
+pub(super) fn check_restartable(state: &State, vm: &Vm) -> Result<(), ApiError> {
     check_free(Intent::Restart, "name", vm)?;
     let name = &spec_of(vm).name;
     let (code, message) = if !vm.desired_running {
+        let host = host_of(vm);
+        let drain = state.host(host).and_then(|host| host.drain.as_ref());
+        let mut entries = drain.into_iter().flat_map(|drain| &drain.vms);
+        let is_drained = entries.any(|entry| entry.vm == *name && entry.stopped);
         let message = match occupies(vm) {
+            // The drain would repeat a shutdown that a start withdraws.
+            true if is_drained => format!(
+                "{name} is shutting down for the drain of {host}, and starts again afterwards; to keep it running, abort the drain of {host}"
+            ),
             true => format!(
                 "{name} is shutting down; `ctl vm stop {name}` ends it now, `ctl vm start {name}` starts it"
             ),

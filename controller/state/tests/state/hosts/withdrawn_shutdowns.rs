@@ -241,3 +241,62 @@ fn at_level_4_a_drain_and_a_cluster_shutdown_leave_the_vm_restarting() {
         assert!(c.vm("vm1").desired_running, "{end:?}");
     }
 }
+
+#[test]
+fn drains_shutdown_says_that_it_cancels_a_restart() {
+    let mut commands = [vec![restart_vm("vm1", false, 0)], by_drain()].concat();
+    let stops = commands.pop().unwrap();
+    let events = after(WITHDRAWN_SHUTDOWNS, commands).events_of(stops);
+    let says_so = |event: &String| event.ends_with("of vm1, which cancels its pending restart");
+    assert!(events.iter().any(says_so), "{events:?}");
+}
+
+#[test]
+fn drain_keeps_the_side_effect_only_of_a_guest_that_has_stopped() {
+    for has_stopped in [false, true] {
+        let mut c = after(WITHDRAWN_SHUTDOWNS, by_drain());
+        if has_stopped {
+            c.ok(powers_off());
+        }
+        c.ok(abort_drain());
+        let drain = c.state.host("host1").unwrap().drain.as_ref().unwrap();
+        let mut subjects = drain.side_effects.iter().flat_map(|effect| &effect.subjects);
+        assert_eq!(subjects.any(|subject| subject == "vm/vm1"), has_stopped);
+    }
+}
+
+#[test]
+fn start_event_names_its_cause() {
+    for (before, command, message) in [
+        (by_user(), start("vm1"), "user/test withdrew the shutdown of vm1"),
+        (
+            [by_user(), vec![powers_off()]].concat(),
+            start("vm1"),
+            "user/test requested to start vm1",
+        ),
+        (
+            by_drain(),
+            abort_drain(),
+            "the shutdown of vm1 for the drain of host1 is withdrawn",
+        ),
+        (
+            [by_drain(), vec![powers_off()]].concat(),
+            abort_drain(),
+            "vm1 starts again after its shutdown for the drain of host1",
+        ),
+    ] {
+        let events = after(WITHDRAWN_SHUTDOWNS, before).events_of(command);
+        assert!(events.contains(&format!("vm.start: {message}")), "{events:?}");
+    }
+}
+
+#[test]
+fn refused_restart_names_the_remedy_for_the_shutdown() {
+    for (shutdown, remedy) in [
+        (by_drain(), "abort the drain of host1"),
+        (by_user(), "`ctl vm start vm1` starts it"),
+    ] {
+        let fault = after(WITHDRAWN_SHUTDOWNS, shutdown).fault(restart_vm("vm1", false, 0));
+        assert!(fault.message.ends_with(remedy), "{fault:?}");
+    }
+}
