@@ -1,6 +1,7 @@
 //! Explains what is wrong with a Ceph, with a remedy for each problem. The codes are stable, because alerts use them.
 
 use std::collections::BTreeSet;
+use std::time::{Duration, Instant};
 
 use drover_proto::ceph::{COPIES, MONITORS};
 use drover_proto::v1::{CephCluster, CephDaemon, CephHealth, CephPhase, CephProblem};
@@ -18,6 +19,8 @@ const REBUILT_PERCENT_MAX: u128 = 85;
 /// Number of hosts whose OSDs must report a lost OSD before Ceph marks it down (`mon_osd_min_down_reporters`).
 const REPORTERS_MIN: usize = 2;
 const PERMIT_AGE_MS_MAX: u64 = 3_600_000;
+/// How long a wrong clock stays listed without an answer. That covers about 30 calls, of which each may reach a working monitor.
+const WRONG_CLOCK_AGE_MAX: Duration = Duration::from_secs(300);
 /// The flags of the OSD map that stop I/O, the detection of failures, or repairs.
 const HARMFUL_FLAGS: [&str; 9] = [
     "pauserd",
@@ -78,6 +81,17 @@ pub(super) fn of_silence(watch: &Watch) -> CephProblem {
     }
     let remedy = "check that most monitors run (`systemctl status 'ceph-mon@*'` on their hosts), and that the hosts reach them";
     error("no_answer", message, remedy)
+}
+
+/// The wrong clocks in the last answer of a silent Ceph. They make most calls fail, and each gap would restart their alert's delay.
+pub(super) fn of_last_clocks(record: &CephCluster, watch: &Watch, now: Instant) -> Option<CephProblem> {
+    let last = watch.observer.last(record)?;
+    if now > last.arrived + WRONG_CLOCK_AGE_MAX || last.wrong_clocks().is_empty() {
+        return None;
+    }
+    let mut problem = of_clocks(last)?;
+    problem.message.insert_str(0, "according to Ceph's last answer, ");
+    Some(problem)
 }
 
 pub(super) fn of_daemon(

@@ -1,4 +1,4 @@
-//! Builds the report about one Ceph. Without a recent answer, it shows only what the records say.
+//! Builds the report about one Ceph. Without a recent answer, it shows only what the records say, and wrong clocks.
 
 use std::cmp::Reverse;
 use std::time::{Duration, Instant};
@@ -57,6 +57,7 @@ pub(super) fn of_cluster(
                 .unwrap_or(CephHealth::Ok)
         }
         None => {
+            problems.extend(problems::of_last_clocks(record, watch, now));
             problems.push(problems::of_silence(watch));
             CephHealth::Unspecified
         }

@@ -306,6 +306,28 @@ fn a_clock_is_an_error_before_its_monitor_holds_requests() {
 }
 
 #[test]
+fn a_wrong_clock_stays_listed_while_it_makes_observations_fail() {
+    for (skews_ms, while_silent) in [
+        ([0, 2_000, 2_000], vec!["clocks", "no_answer"]),
+        ([0, 100, 100], vec!["no_answer"]),
+    ] {
+        let mut world = World::managed();
+        world.map.checks = vec![message!(CephProblem, code: "MON_CLOCK_SKEW")];
+        world.set_clocks(skews_ms);
+        world.run(15);
+        world.failing = Some((CephAction::Observe, Code::CephUnavailable));
+        world.run(15);
+        for _ in 0..240 {
+            world.run(1);
+            assert_eq!(world.problems(), while_silent);
+        }
+        assert_eq!(world.status().health(), CephHealth::Unspecified);
+        world.run(60);
+        assert_eq!(world.problems(), ["no_answer"]);
+    }
+}
+
+#[test]
 fn a_host_is_listed_until_its_osds_are_known_to_encrypt() {
     let mut world = World::managed();
     for (number, encrypts) in [(1, true), (2, false), (3, false)] {
