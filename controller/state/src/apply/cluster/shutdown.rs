@@ -152,8 +152,12 @@ impl Tx<'_> {
             let state = vm.state();
             vm.ordered_start |= vm.desired_running && matches!(state, VmState::Pending | VmState::Unknown);
             vm.autostart_once |= state == VmState::Unknown;
-            // A guest that obeys the power button starts again. One that ignores it is no longer forced off.
-            if vm.restarting && vm.force_after_ms == shutdown.force_after_ms {
+            // A guest that obeys the power button starts again. One that ignores it is forced off only if a user has asked for that.
+            if vm.restarting
+                && let Some(force_after_ms) = vm.restart_force_after_ms
+            {
+                vm.force_after_ms = force_after_ms;
+            } else if vm.restarting && vm.force_after_ms == shutdown.force_after_ms {
                 vm.force_after_ms = 0;
             }
             // A shutdown or a restart that a user has requested continues.

@@ -352,15 +352,21 @@ impl Tx<'_> {
 
     /// Asks the guest to shut down, and records in the host's drain that the VM must start again.
     pub(super) fn shut_down_for_drain(&mut self, host: &str, vm: &str) -> Result<(), ApiError> {
-        self.shut_down(&ShutdownVm {
+        let remembers = self.state.feature_level >= WITHDRAWN_SHUTDOWNS;
+        // A repeated shutdown keeps what the first one has remembered.
+        let running = self.state.vm(vm).filter(|vm| remembers && vm.desired_running);
+        let restart = running.map(|vm| vm.restarting.then_some(vm.force_after_ms));
+        let shutdown = ShutdownVm {
             name: vm.to_owned(),
             force_after_ms: SHUTDOWN_MS,
-        })?;
+        };
+        self.shut_down(&shutdown, false)?;
         let message = format!("{vm} is shut down for the drain of {host}");
         self.abort_uncommitted(vm, reason(Code::VmStopped, message));
         let now_ms = self.now_ms;
         let entry = self.drained_vm_mut(host, vm);
         (entry.stopped, entry.since_ms) = (true, now_ms);
+        entry.restart_force_after_ms = restart.unwrap_or(entry.restart_force_after_ms);
         self.note_drain_stop(host, vm);
         Ok(())
     }
@@ -449,7 +455,8 @@ impl Tx<'_> {
         let is_leaving = is_own_drain(name, drain);
         for entry in stopped {
             // The start fails if the VM is being deleted.
-            if self.start_after(&entry.vm, Some(name)).is_ok() && level >= DEPARTURES {
+            let started = self.start_after(&entry.vm, Some(name), entry.restart_force_after_ms);
+            if started.is_ok() && level >= DEPARTURES {
                 let still_runs =
                     |vm: &Vm| occupies(vm) && host_of(vm) == name && vm.state() != VmState::Stopping;
                 if level >= WITHDRAWN_SHUTDOWNS && self.state.vm(&entry.vm).is_some_and(still_runs) {
@@ -489,13 +496,26 @@ impl Tx<'_> {
         }
     }
 
+    /// Removes the user's restart that a drain's shutdown has replaced from its entry, and returns its `force_after_ms`.
+    pub(crate) fn take_replaced_restart(&mut self, vm: &str) -> Option<u64> {
+        let mut restart = None;
+        for name in self
+            .state
+            .drains_listing(vm, |_, entry| entry.restart_force_after_ms.is_some())
+        {
+            restart = self.drained_vm_mut(&name, vm).restart_force_after_ms.take();
+        }
+        restart
+    }
+
     /// Keeps the VM stopped after the end of the drain that shut it down.
     pub(crate) fn cancel_restart_after_drain(&mut self, vm: &str) {
         if self.state.feature_level < DRAINS_YIELD {
             return;
         }
         for name in self.state.drains_listing(vm, |_, entry| entry.stopped) {
-            self.drained_vm_mut(&name, vm).stopped = false;
+            let entry = self.drained_vm_mut(&name, vm);
+            (entry.stopped, entry.restart_force_after_ms) = (false, None);
         }
         for name in self.state.drains_listing(vm, |_, entry| is_restarting(entry)) {
             self.remove_drained_vm(&name, vm);

@@ -478,11 +478,12 @@ impl Tx<'_> {
 
     /// Applies a user's shutdown, which also cancels the restart of a VM that a drain has stopped.
     pub(crate) fn shutdown_vm(&mut self, asked: &ShutdownVm) -> Applied {
-        self.shut_down(asked)
+        self.shut_down(asked, true)
             .inspect(|_| self.cancel_restart_after_drain(&asked.name))
     }
 
-    pub(crate) fn shut_down(&mut self, asked: &ShutdownVm) -> Applied {
+    /// A drain's shutdown is not final: its withdrawal resumes a pending restart.
+    pub(crate) fn shut_down(&mut self, asked: &ShutdownVm, is_final: bool) -> Applied {
         let name = asked.name.as_str();
         let vm = self.known_vm("name", name)?;
         check_free(Intent::Change, "name", vm)?;
@@ -493,7 +494,8 @@ impl Tx<'_> {
             return self.stop(name);
         }
         if vm.state() != VmState::Stopping {
-            let cancelled = match vm.restarting && self.state.feature_level >= WITHDRAWN_SHUTDOWNS {
+            let cancelled = match is_final && vm.restarting && self.state.feature_level >= WITHDRAWN_SHUTDOWNS
+            {
                 true => ", which cancels its pending restart",
                 false => "",
             };

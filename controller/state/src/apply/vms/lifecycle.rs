@@ -134,11 +134,17 @@ impl Tx<'_> {
     }
 
     pub(crate) fn start_vm(&mut self, StartVm { name }: &StartVm) -> Applied {
-        self.start_after(name, None)
+        self.start_after(name, None, None)
     }
 
-    /// Starts the VM for the caller, or else because the drain of `drained_host` has shut it down.
-    pub(crate) fn start_after(&mut self, name: &str, drained_host: Option<&str>) -> Applied {
+    /// Starts the VM for the caller, or else because the drain of `drained_host` has shut it down. `restart` is
+    /// `DrainedVm.restart_force_after_ms` of the entry that this drain has removed.
+    pub(crate) fn start_after(
+        &mut self,
+        name: &str,
+        drained_host: Option<&str>,
+        restart: Option<u64>,
+    ) -> Applied {
         let vm = self.known_vm("name", name)?;
         check_free(Intent::Change, "name", vm)?;
         check_runs_nowhere_else("name", vm)?;
@@ -148,6 +154,8 @@ impl Tx<'_> {
         let (state, is_desired) = (vm.state(), vm.desired_running);
         let withdraws = occupies(vm) && vm.shutdown != 0 && state != VmState::Stopping;
         self.replace_lost_variables(name)?;
+        // If the run has ended, the next one completes the restart.
+        let restart = self.take_replaced_restart(name).or(restart).filter(|_| withdraws);
         if is_desired && state != VmState::Failed {
             // A user's start does not wait for the start delay.
             self.vm_mut(name).ordered_start &= state != VmState::Pending;
@@ -158,7 +166,11 @@ impl Tx<'_> {
         vm.desired_running = true;
         vm.restarts = 0;
         vm.hosts_lost = 0;
-        if level >= WITHDRAWN_SHUTDOWNS {
+        if let Some(force_after_ms) = restart {
+            // The drain's request to the guest stands, and serves the restart.
+            (vm.restarting, vm.force_after_ms, vm.changed_ms) = (true, force_after_ms, now_ms);
+            explain_restart(level, vm);
+        } else if level >= WITHDRAWN_SHUTDOWNS {
             // The guest may already be shutting down; then it is started again.
             withdraw_shutdown(vm, now_ms);
         } else {
@@ -175,7 +187,8 @@ impl Tx<'_> {
             (None, true) => format!("{caller} withdrew the shutdown of {name}"),
             (None, false) => format!("{caller} requested to start {name}"),
         };
-        self.vm_event(event_kind!("vm.start"), name, message);
+        let resumed = restart.map_or("", |_| "; its pending restart continues");
+        self.vm_event(event_kind!("vm.start"), name, format!("{message}{resumed}"));
         Ok(self.vm_response(name, true))
     }
 
@@ -673,6 +686,7 @@ impl Tx<'_> {
         (vm.shutdown, vm.shutdowns, vm.force_after_ms) = (0, 0, 0);
         vm.handed_over_shutdown = 0;
         vm.shutdown_withdrawn_ms = 0;
+        vm.restart_force_after_ms = None;
         vm.restarting = false;
         vm.seed = None;
         vm.run_boot_once = 0;

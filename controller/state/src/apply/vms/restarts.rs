@@ -18,6 +18,7 @@ use crate::apply::{Applied, Tx, reason};
 use crate::conflicts::{Intent, check_free};
 use crate::event_kind;
 use crate::fields::invalid;
+use crate::levels::WITHDRAWN_SHUTDOWNS;
 use crate::limits::WITHDRAWN_SHUTDOWN_MS;
 use crate::reasons::stored;
 use crate::scheduling::placement::check_next_run;
@@ -49,6 +50,9 @@ impl Tx<'_> {
             0 if vm.restarting => vm.force_after_ms,
             given => given,
         };
+        if self.state.feature_level >= WITHDRAWN_SHUTDOWNS && (asked.force_after_ms != 0 || !vm.restarting) {
+            self.vm_mut(name).restart_force_after_ms = Some(asked.force_after_ms);
+        }
         let kind = if asked.force { "forced restart" } else { "restart" };
         let message = format!("{} requested a {kind} of {name}", self.caller);
         self.vm_event(event_kind!("vm.restarting"), name, message);
@@ -80,7 +84,7 @@ impl Tx<'_> {
     }
 }
 
-/// Withdraws the VM's pending shutdown, if it has one. Only from [`crate::levels::WITHDRAWN_SHUTDOWNS`] on.
+/// Withdraws the VM's pending shutdown, if it has one. Only from [`WITHDRAWN_SHUTDOWNS`] on.
 pub(crate) fn withdraw_shutdown(vm: &mut Vm, now_ms: u64) {
     if vm.shutdown != 0 {
         // The request of an adopted run has not been counted.

@@ -3,7 +3,7 @@
 use drover_proto::v1::command::Kind;
 use drover_proto::v1::{
     AbortDrainRequest, AdvanceShutdown, EndDrain, ForceOffVm, NoteDrain, RaiseFeatureLevel, ShutdownVm,
-    VmState,
+    StopVm, VmState,
 };
 use drover_proto::{ApiError, Code};
 use drover_state::levels::WITHDRAWN_SHUTDOWNS;
@@ -242,13 +242,76 @@ fn at_level_4_a_drain_and_a_cluster_shutdown_leave_the_vm_restarting() {
     }
 }
 
+/// A user's restart of vm1 is pending when `shutdown` begins.
+fn restarting_before(level: u32, force_after_ms: u64, shutdown: Vec<Kind>) -> Cluster {
+    after(
+        level,
+        [vec![restart_vm("vm1", false, force_after_ms)], shutdown].concat(),
+    )
+}
+
 #[test]
-fn drains_shutdown_says_that_it_cancels_a_restart() {
-    let mut commands = [vec![restart_vm("vm1", false, 0)], by_drain()].concat();
-    let stops = commands.pop().unwrap();
-    let events = after(WITHDRAWN_SHUTDOWNS, commands).events_of(stops);
-    let says_so = |event: &String| event.ends_with("of vm1, which cancels its pending restart");
-    assert!(events.iter().any(says_so), "{events:?}");
+fn only_a_users_shutdown_says_that_it_cancels_a_restart() {
+    for (mut commands, cancels) in [(by_user(), true), (by_drain(), false)] {
+        let stops = commands.pop().unwrap();
+        let events = restarting_before(WITHDRAWN_SHUTDOWNS, 0, commands).events_of(stops);
+        let says_so = |event: &String| event.ends_with("of vm1, which cancels its pending restart");
+        assert_eq!(events.iter().any(says_so), cancels, "{events:?}");
+    }
+}
+
+#[test]
+fn withdrawal_resumes_a_users_restart_with_its_time_limit() {
+    for force_after_ms in [0, 60 * MINUTE_MS] {
+        for (shutdown, withdrawal) in [
+            (by_drain(), start("vm1")),
+            (by_drain(), abort_drain()),
+            (by_drain(), fail_drain()),
+            (by_cluster(), start_cluster()),
+        ] {
+            let mut c = restarting_before(WITHDRAWN_SHUTDOWNS, force_after_ms, shutdown);
+            assert_ne!(c.vm("vm1").force_after_ms, force_after_ms, "{withdrawal:?}");
+            c.ok(withdrawal.clone());
+            assert_eq!(request(&c), (true, 2, force_after_ms), "{withdrawal:?}");
+            let why = c.vm("vm1").reason.clone().unwrap();
+            assert_eq!(why.code, Code::Restarting.as_str(), "{withdrawal:?}");
+            c.now_ms += 31 * MINUTE_MS;
+            c.ok(powers_off());
+            assert!(c.vm("vm1").desired_running, "{withdrawal:?}");
+        }
+    }
+}
+
+#[test]
+fn users_shutdown_or_stop_cancels_the_restart_that_a_drain_remembers() {
+    let stop = Kind::StopVm(StopVm { name: "vm1".into() });
+    for cancel in [by_user(), vec![stop]] {
+        let commands = [by_drain(), cancel].concat();
+        let mut c = restarting_before(WITHDRAWN_SHUTDOWNS, MINUTE_MS, commands);
+        c.ok(abort_drain());
+        assert!(!c.vm("vm1").restarting);
+        c.ok(powers_off());
+        assert!(stays_off(&c));
+    }
+    let commands = [by_drain(), by_user(), vec![start("vm1"), abort_drain()]].concat();
+    let c = restarting_before(WITHDRAWN_SHUTDOWNS, MINUTE_MS, commands);
+    assert_eq!(request(&c), (false, 0, 0));
+}
+
+#[test]
+fn guest_that_obeys_the_drain_is_not_restarted_twice() {
+    let commands = [by_drain(), vec![powers_off(), abort_drain()]].concat();
+    let c = restarting_before(WITHDRAWN_SHUTDOWNS, MINUTE_MS, commands);
+    assert!(c.vm("vm1").desired_running);
+    assert_eq!(request(&c), (false, 0, 0));
+}
+
+#[test]
+fn at_level_4_nothing_remembers_a_restart() {
+    let c = restarting_before(WITHDRAWN_SHUTDOWNS - 1, MINUTE_MS, by_drain());
+    let drain = c.state.host("host1").unwrap().drain.as_ref().unwrap();
+    assert_eq!(drain.vms[0].restart_force_after_ms, None);
+    assert_eq!(c.vm("vm1").restart_force_after_ms, None);
 }
 
 #[test]
