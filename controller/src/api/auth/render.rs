@@ -26,7 +26,8 @@ pub(super) fn rendered_with(code: &str, text: &Text, visible: &Visible<'_>, uuid
             match argument.kind() {
                 ArgumentKind::Vm
                     if uuids.contains(&argument.vm_uuid)
-                        || visible.has_vm_with(&argument.vm, &argument.vm_uuid) =>
+                        || visible.has_vm_with(&argument.vm, &argument.vm_uuid)
+                        || visible.has_trashed(&argument.vm_uuid) =>
                 {
                     shown.push_str(words)
                 }

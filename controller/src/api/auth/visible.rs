@@ -1,9 +1,9 @@
 //! Filters lists for callers whose roles cover only some VMs. They see those VMs and the related objects.
 //!
 //! Records stay when their VM is deleted. A later VM of the same name gives no access to them. A renamed VM or volume
-//! keeps its events.
+//! keeps its events, and so does one in the trash.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::OnceLock;
 
 use drover_proto::v1::{Event, Migration, Role, SideEffectAudience, Snapshot, Vm, Volume};
@@ -21,6 +21,8 @@ pub(crate) struct Visible<'a> {
     volume_names: OnceLock<BTreeMap<String, String>>,
     /// The result of [`last_namings`], computed at the first event of a volume that has no UUID in it.
     namings: OnceLock<BTreeMap<String, u64>>,
+    /// The result of [`State::trashed_uuids`], computed at the first use.
+    trashed: OnceLock<BTreeSet<String>>,
 }
 
 impl<'a> Visible<'a> {
@@ -32,6 +34,7 @@ impl<'a> Visible<'a> {
             user: "",
             volume_names: OnceLock::new(),
             namings: OnceLock::new(),
+            trashed: OnceLock::new(),
         }
     }
 
@@ -64,6 +67,14 @@ impl<'a> Visible<'a> {
         }
         let named = self.state.vm(name).filter(|vm| uuid_of(vm) == uuid);
         self.has_owner(named.or_else(|| self.state.vm_with_uuid(uuid)))
+    }
+
+    /// Whether the deleted VM or volume with this UUID has a visible entry in the trash.
+    pub(super) fn has_trashed(&self, uuid: &str) -> bool {
+        let trashed = self
+            .trashed
+            .get_or_init(|| self.state.trashed_uuids(self.permissions));
+        trashed.contains(uuid)
     }
 
     /// Whether the volume is attached to a visible VM, or is unattached and kept for the caller's team.
@@ -100,7 +111,9 @@ impl<'a> Visible<'a> {
         match event.subject.split_once('/') {
             Some(("user", _)) => self.permissions.may(Role::Admin, None),
             _ if self.everything => true,
-            Some(("vm", _)) => self.has_owner(self.state.vm_of_event(event)),
+            Some(("vm", _)) => {
+                self.has_owner(self.state.vm_of_event(event)) || self.has_trashed(&event.vm_uuid)
+            }
             Some(("migration", id)) => {
                 let migration = self.state.migration(id);
                 migration.is_some_and(|migration| self.has_migration(migration))
@@ -116,7 +129,10 @@ impl<'a> Visible<'a> {
             // Hide `volume.created`, which may name another team's VM.
             Some(("volume", _)) if event.kind != "volume.created" => {
                 let volume = self.volume_of_event(event);
-                volume.is_some_and(|volume| self.has_volume(volume))
+                volume.map_or_else(
+                    || self.has_trashed(&event.volume_uuid),
+                    |volume| self.has_volume(volume),
+                )
             }
             _ => false,
         }
@@ -177,7 +193,10 @@ fn last_namings(state: &State) -> BTreeMap<String, u64> {
 #[cfg(test)]
 mod tests {
     use drover_proto::v1::command::Kind;
-    use drover_proto::v1::{Command, CreateVm, DeleteVm, RaiseFeatureLevel, RoleBinding, VmSpec};
+    use drover_proto::v1::{
+        Command, CreateVm, CreateVolume, DeleteVm, DeleteVolume, EmptyTrashRequest, HostSpec,
+        RaiseFeatureLevel, RoleBinding, VmSpec,
+    };
 
     use super::*;
     use crate::reconcile::tests_support::{apply, cluster, vm_spec};
@@ -266,6 +285,73 @@ mod tests {
         let shown = events.filter(|event| visible.has_event(event));
         let shown: Vec<u64> = shown.map(|event| event.seq).collect();
         assert_eq!(shown, [state.last_event()]);
+    }
+
+    #[test]
+    fn teams_see_the_events_of_their_own_trash_although_names_are_reused() {
+        let mut state = cluster();
+        let host = HostSpec {
+            pools: vec!["default".into()],
+            supports_content_ids: true,
+            ..state.host("host1").unwrap().spec.clone().unwrap()
+        };
+        apply(&mut state, Kind::RegisterHost(host));
+        let level = drover_state::levels::FEATURE_LEVEL;
+        apply(&mut state, Kind::RaiseFeatureLevel(RaiseFeatureLevel { level }));
+        let shown = |state: &State, team: &str| -> Vec<u64> {
+            let role = RoleBinding {
+                role: Role::Viewer.into(),
+                vms: team.into(),
+            };
+            let permissions = Permissions::new(&[role], &[]);
+            let visible = Visible::new(state, &permissions);
+            let events = state.events_after(0, usize::MAX);
+            events
+                .filter(|event| visible.has_event(event))
+                .map(|event| event.seq)
+                .collect()
+        };
+        let mut expected: Vec<(&str, Vec<u64>)> = Vec::new();
+        for team in ["team=db", "team=web"] {
+            let before = state.last_event();
+            let spec = Some(VmSpec {
+                labels: vec![team.into()],
+                ..vm_spec("vm1", 64)
+            });
+            let volume = Some(Volume {
+                name: "data".into(),
+                pool: "default".into(),
+                size_bytes: 1 << 20,
+                kept_for: vec![team.into()],
+                ..Volume::default()
+            });
+            apply(&mut state, Kind::CreateVm(CreateVm { spec, start: false }));
+            apply(&mut state, Kind::CreateVolume(CreateVolume { volume }));
+            for (earlier, own) in &expected {
+                assert_eq!(&shown(&state, earlier), own, "while the names are in use again");
+            }
+            let delete_vm = DeleteVm {
+                name: "vm1".into(),
+                purge: false,
+            };
+            let delete_volume = DeleteVolume {
+                name: "data".into(),
+                remove_content: true,
+                purge: false,
+            };
+            apply(&mut state, Kind::DeleteVm(delete_vm));
+            apply(&mut state, Kind::DeleteVolume(delete_volume));
+            let events = state.events_after(before, usize::MAX);
+            let own = events.filter(|event| event.subject == "vm/vm1" || event.kind == "volume.deleted");
+            let own: Vec<u64> = own.map(|event| event.seq).collect();
+            assert!(own.len() >= 3, "{own:?}");
+            expected.push((team, own));
+        }
+        for (team, own) in &expected {
+            assert_eq!(&shown(&state, team), own, "{team}");
+        }
+        apply(&mut state, Kind::EmptyTrash(EmptyTrashRequest::default()));
+        assert!(shown(&state, "team=db").is_empty());
     }
 
     #[test]

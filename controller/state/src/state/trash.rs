@@ -3,6 +3,8 @@
 //! An entry keeps the record of a VM or volume, and postpones the removal of the volume's data. Hosts know nothing of the
 //! trash. The data keeps its stored name reserved, because two volumes cannot share a folder with its fencing token.
 
+use std::collections::BTreeSet;
+
 use drover_proto::trash::{entry_id, retention_ms};
 use drover_proto::v1::{Role, StoredTrashEntry, TrashEntry, VmSpec, Volume};
 use prost::Message;
@@ -81,6 +83,25 @@ impl State {
             .values()
             .filter(|entry| self.owns_trash(permissions, Role::Viewer, entry));
         visible.map(|entry| self.trash_entry_for_client(entry)).collect()
+    }
+
+    /// The UUIDs of the VMs and volumes in [`State::list_trash`], except those that exist and may have other owners now.
+    pub fn trashed_uuids(&self, permissions: &Permissions) -> BTreeSet<String> {
+        let mut uuids = BTreeSet::new();
+        for entry in self.trash.values() {
+            let of_vm = trashed_spec(entry).filter(|spec| self.vm_with_uuid(&spec.uuid).is_none());
+            let of_volume = entry
+                .volume
+                .as_ref()
+                .filter(|then| self.same_volume(then).is_none());
+            let uuid = of_vm
+                .map(|spec| &spec.uuid)
+                .or(of_volume.map(|volume| &volume.uuid));
+            if self.owns_trash(permissions, Role::Viewer, entry) {
+                uuids.extend(uuid.filter(|uuid| !uuid.is_empty()).cloned());
+            }
+        }
+        uuids
     }
 
     /// Whether the trash has this content of a volume.
