@@ -19,8 +19,8 @@ use crate::lab::{Lab, repository, token_in};
 /// The machines. Each has the empty disk `/dev/nvme1n1`.
 pub const NODES: [&str; 3] = ["node1", "node2", "node3"];
 /// Drover's problems that say nothing about data or daemons. Monitors take a starved machine for a wrong clock, and
-/// share this machine's disk.
-const HARMLESS: [&str; 3] = ["clocks", "monitor_near_full", "noout_denied"];
+/// share this machine's disk. A Ceph of the previous release is unencrypted until a test has restarted it.
+const HARMLESS: [&str; 4] = ["clocks", "monitor_near_full", "noout_denied", "unencrypted"];
 pub(super) const INSTALL: &str = "dpkg --install drover-*.deb > /dev/null";
 const CLUSTER_REPORT: &str =
     "for command in 'ctl ceph status' 'ctl host list' 'ctl events' 'ceph status' 'ceph osd tree'; do
