@@ -5339,7 +5339,10 @@ export interface components {
         HostState: "up" | "down" | "unreachable" | "unspecified";
         /** @description The updates that a host needs. */
         HostUpdatesView: {
-            /** @description Whether a Ceph daemon still runs a program that has been replaced. A maintenance run reboots the host for that. */
+            /**
+             * @description Whether a Ceph daemon still runs a replaced program or library, or was started before it had to encrypt. A maintenance
+             *     run reboots the host for that.
+             */
             ceph_restart_needed: boolean;
             /**
              * Format: int32
