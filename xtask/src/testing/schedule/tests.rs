@@ -15,14 +15,14 @@ const BUILD: Duration = minutes(10);
 const RUNS: u64 = 20;
 
 /// Recorded wall times in seconds, in the order of each suite's jobs. They are from two cores without KVM, where these suites
-/// skip no test.
+/// skip no test. A step that was added later counts with its share of the suite's time on another machine.
 const MEASURED: &[(&str, &[u64])] = &[
     ("backup-linux", &[194]),
     // The mean of its many short jobs.
     ("backup-stores", &[5; 55]),
-    ("ceph-disks", &[388]),
+    ("ceph-disks", &[405]),
     ("ceph-foreign", &[152]),
-    ("ceph-hosts", &[352]),
+    ("ceph-hosts", &[403]),
     ("ceph-outages", &[265]),
     ("ceph-stalls", &[21, 67, 29, 77]),
     ("demo", &[176, 67]),
@@ -53,9 +53,22 @@ const MEASURED: &[(&str, &[u64])] = &[
         ],
     ),
     // These three are from two cores with KVM, which the last two need for their guests.
-    ("ceph-gate", &[270]),
+    ("ceph-gate", &[313]),
     ("ceph-quick-start", &[268]),
     ("maintenance", &[205]),
+    // These two take as long as their suites on Debian 12, within 5 %.
+    ("ceph-quick-start-13", &[276]),
+    ("maintenance-13", &[205]),
+    // These are from two Zen 1 cores with KVM, beside a compiler.
+    ("ceph-snapshots", &[240, 222, 41, 22, 52, 55, 57]),
+    ("ceph-upgrade", &[449]),
+    // Only the first test was measured. The second has the whole suite's time.
+    ("cloud-image", &[764, 1080]),
+    ("cluster-agents", &[28, 52, 40, 16, 36, 43]),
+    ("evacuation", &[41, 34, 270]),
+    ("runbooks", &[203, 176]),
+    ("storage-lifecycle", &[182, 229, 105, 77, 65]),
+    ("witnesses-hosts", &[42, 22, 47, 19, 29, 44, 48, 40]),
     // With its dependencies cached, clippy needs 441 s of a core. Beside the unit tests it gets two thirds of one.
     ("lint", &[670, 1, 272, 5, 1, 82, 1, 1, 3]),
 ];
