@@ -45,7 +45,7 @@ pub async fn set_up(setup: &mut Setup, extra: bool) -> Result<()> {
     let has_monitor = setup.monitor().is_some() && has_folder(&setup.host);
     let is_founded = (setup.cluster.monitors()).any(|monitor| monitor.phase() != CephPhase::Joining);
     if is_founded && !has_monitor {
-        (rotation::follow(setup).await).map_err(|failure| failure.followed_by(NEEDS_QUORUM))?;
+        (rotation::follow(setup, None).await).map_err(|failure| failure.followed_by(NEEDS_QUORUM))?;
     }
     if setup.monitor().is_none() {
         apply(setup, extra).await?;
@@ -144,7 +144,8 @@ async fn start(setup: &mut Setup, recorded: &CephDaemon) -> Result<MonitorMap> {
     let status = unit.await_state(setup, "mon_status", &["leader", "peon"]).await?;
     let map: MonitorMap = maps::parse(&status["monmap"], &setup.identity.fsid)?;
     if !is_new {
-        rotation::follow(setup).await?;
+        let keyring = std::fs::read_to_string(format!("{}/keyring", folder(host))).unwrap_or_default();
+        rotation::follow(setup, identity::key_in(&keyring, "mon.")).await?;
     }
     // Rebuilt monitors have lost their settings, and a later version may need other capabilities.
     let is_repair = recorded.phase() != CephPhase::Joining;
@@ -212,8 +213,12 @@ fn record(setup: &Setup, host: &str, address: IpAddr, phase: CephPhase) -> CephD
     }
 }
 
+fn folder(host: &str) -> String {
+    format!("/var/lib/ceph/mon/ceph-{host}")
+}
+
 fn has_folder(host: &str) -> bool {
-    Path::new(&format!("/var/lib/ceph/mon/ceph-{host}/store.db")).exists()
+    Path::new(&folder(host)).join("store.db").exists()
 }
 
 fn lacks_monitors(cluster: &CephCluster) -> bool {

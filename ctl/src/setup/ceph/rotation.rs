@@ -11,9 +11,13 @@ use crate::failure::Result;
 use crate::setup::machine::unfit;
 
 /// Copies Ceph's keys to this host's keyrings, and to the record from which agents and other hosts get them.
-pub async fn follow(setup: &mut Setup) -> Result<()> {
+///
+/// `monitor_key` is the key in the folder of this host's monitor, if that is in the quorum. Monitors use that file among
+/// themselves, even if Ceph's database has another key for `mon.`.
+pub async fn follow(setup: &mut Setup, monitor_key: Option<String>) -> Result<()> {
     let ceph = |words: &[&str], key: &str| tools::ceph(&[&["--keyfile", "-"][..], words].concat(), key);
-    let current = read(&setup.identity, config::admin_key(), ceph)?;
+    let mut current = read(&setup.identity, config::admin_key(), ceph)?;
+    current.monitor_key = monitor_key.unwrap_or(current.monitor_key);
     config::install(ADMIN_KEYRING, 0o600, &admin_keyring(&current))?;
     config::install(FULL_KEYRING, 0o600, &full_keyring(&current))?;
     if current == setup.identity {
@@ -35,7 +39,7 @@ pub async fn follow(setup: &mut Setup) -> Result<()> {
     Ok(())
 }
 
-/// Asks Ceph for its keys, with this host's administrator key or else the recorded one. A deleted user keeps its recorded key.
+/// Asks Ceph for its users' keys, with this host's administrator key or else the recorded one. A deleted user keeps its recorded key.
 fn read(
     recorded: &CephIdentity,
     own_key: Option<String>,
@@ -43,7 +47,7 @@ fn read(
 ) -> Result<CephIdentity> {
     let export = |key: &str| -> Result<String> {
         let users = ceph(&["auth", "export"], key)?;
-        let monitors = ceph(&["auth", "get", "mon."], key)?;
+        let monitors = format!("[mon.]\nkey = {}", recorded.monitor_key);
         Ok([monitors, users, full_keyring(recorded)].join("\n"))
     };
     let keyring = match own_key.filter(|key| *key != recorded.admin_key) {
@@ -91,9 +95,10 @@ mod tests {
     fn cephs_keys_win_over_those_of_the_host_and_the_record() {
         let (old, new) = (
             with_letters(["A", "B", "C", "D"]),
-            with_letters(["E", "F", "G", "H"]),
+            with_letters(["A", "F", "G", "H"]),
         );
-        let keyring = full_keyring(&new);
+        // The monitors do not use the key of `mon.` in Ceph's database.
+        let keyring = full_keyring(&with_letters(["E", "F", "G", "H"]));
         for (recorded, own) in [(&old, &new), (&new, &old), (&new, &new)] {
             assert_eq!(read_from(&new, &keyring, recorded, own).unwrap(), new);
         }

@@ -11,6 +11,8 @@ use crate::quickstart::assert_has;
 const CONTROLLER_CONFIG: &str = "/etc/drover/controller.json";
 const ROTATE_KEY: &str = r#"ceph auth get client.admin | sed "s|key = .*|key = $(ceph-authtool --gen-print-key)|" > rotated
 ceph auth import -i rotated; cat rotated > /etc/ceph/ceph.client.admin.keyring"#;
+/// The monitors keep using the key in their folders, so a new monitor needs that one.
+const IMPORT_MONITOR_KEY: &str = r#"ceph auth get mon. | sed "s|key = .*|key = $(ceph-authtool --gen-print-key)|" | ceph auth import -i -"#;
 /// Succeeds if this host's keyring works, and Ceph still has the rotated key.
 const HAS_ROTATED_KEY: &str = r#"test "$(ceph auth get-key client.admin)" = "$(ceph-authtool rotated --name client.admin --print-key)""#;
 
@@ -51,6 +53,7 @@ fn old_backup(site: &mut Site) {
 
 /// The other hosts get the key from the cluster, and so do the new systems of the later steps.
 fn rotated_key(site: &mut Site) {
+    site.on("node1").run(IMPORT_MONITOR_KEY);
     site.on("node1").run(ROTATE_KEY);
     site.on("node2")
         .await_refusal("ceph --connect-timeout 10 health", "");
